@@ -35,8 +35,10 @@ pub use self::load::environment;
 pub use self::sections::listeners::OptionalListener;
 pub use self::sections::storage::MemoryLimit;
 pub use self::sections::{amqp_client, formation, limits, logging, otlp, protocols, s3, tls};
-use self::sections::{audit, backup, connections, management, mqtt, node, stomp, storage, users};
-use self::tls::{CertificateLogin, TlsOptions};
+use self::sections::{
+    audit, backup, cluster, connections, management, mqtt, node, stomp, storage, users,
+};
+use self::tls::{CertificateLogin, ListenerTls};
 pub use self::values::{LogFormat, TimeOfDay, log_level};
 
 /// A node's effective settings. Sizes are in bytes and times in milliseconds, unless the field's
@@ -80,11 +82,7 @@ pub struct Config {
     pub amqps: Vec<SocketAddr>,
     pub https: OptionalListener,
     pub metrics_https: OptionalListener,
-    pub amqp_tls: TlsOptions,
-    pub http_tls: TlsOptions,
-    pub metrics_tls: TlsOptions,
-    pub web_mqtt_tls: TlsOptions,
-    pub web_stomp_tls: TlsOptions,
+    pub tls: ListenerTls,
     pub ssl_handshake_timeout: u64,
     /// AMQP connections begin with a load balancer's PROXY header, which names the client.
     pub proxy_protocol: bool,
@@ -123,15 +121,10 @@ pub struct Config {
     /// A multiple of the available memory, which replaces `disk_free_limit`.
     pub disk_free_relative: Option<f64>,
     pub shutdown_timeout: u64,
-    /// The time after which an unreachable node loses its exclusive and transient queues.
-    pub fence_after: u64,
 
     /// The number of queue shards, which is fixed when the data directory is created.
     pub shards: u32,
-    /// The time after which the replicas of an unreachable node are rebuilt on other nodes.
-    pub replace_after_secs: u64,
-    /// The bytes per second that a replica receives while it is rebuilt.
-    pub transfer_rate: u64,
+    pub recovery: cluster::Recovery,
     pub storage: storage::Storage,
 
     pub backup: backup::Backup,
@@ -194,11 +187,7 @@ impl Config {
             amqps: Vec::new(),
             https: Default::default(),
             metrics_https: Default::default(),
-            amqp_tls: TlsOptions::empty("ssl_options"),
-            http_tls: TlsOptions::empty("management.ssl"),
-            metrics_tls: TlsOptions::empty("prometheus.ssl"),
-            web_mqtt_tls: TlsOptions::empty("web_mqtt.ssl"),
-            web_stomp_tls: TlsOptions::empty("web_stomp.ssl"),
+            tls: ListenerTls::empty(),
             ssl_handshake_timeout: 0,
             proxy_protocol: false,
             mechanisms: Vec::new(),
@@ -225,10 +214,8 @@ impl Config {
             disk_free_limit: 0,
             disk_free_relative: None,
             shutdown_timeout: 0,
-            fence_after: 0,
             shards: 0,
-            replace_after_secs: 0,
-            transfer_rate: 0,
+            recovery: Default::default(),
             storage: Default::default(),
             backup: Default::default(),
             audit: Default::default(),

@@ -129,7 +129,7 @@ impl Config {
         {
             return refused("is in the node's data directory");
         }
-        let listeners = [&self.amqp_tls, &self.http_tls, &self.metrics_tls].into_iter();
+        let listeners = self.tls.all().into_iter();
         let mut keys = listeners.filter_map(|it| it.keyfile.as_ref().or(it.certfile.as_ref()));
         match is_identity && keys.any(|it| is_same_file(path, it)) {
             true => refused("has the key of one of this node's listeners"),
@@ -142,7 +142,7 @@ impl Config {
         if !self.is_drop_in {
             return dirs;
         }
-        let (client, server) = (&self.amqp_client.ssl_options, &self.amqp_tls);
+        let (client, server) = (&self.amqp_client.ssl_options, &self.tls.amqp);
         let of_client = [&client.cacertfile, &client.certfile].into_iter().flatten();
         let of_server = [&server.cacertfile, &server.certfile].into_iter().flatten();
         let files = of_server.chain(&self.amqp_client.configuration_files);
@@ -193,7 +193,7 @@ mod tests {
                 data_dir: path("data"),
                 ..Config::default()
             };
-            config.http_tls.keyfile = Some(path("server.key"));
+            config.tls.http.keyfile = Some(path("server.key"));
             config.amqp_client.configuration_files = vec![path("rabbitmq.conf")];
             Self(root, config)
         }
@@ -214,6 +214,13 @@ mod tests {
         fn drop(&mut self) {
             let _ = fs::remove_dir_all(&self.0);
         }
+    }
+
+    #[test]
+    fn key_of_a_websocket_listener_is_refused() {
+        let mut site = Site::new("websocket");
+        site.1.tls.web_mqtt.keyfile = site.1.tls.http.keyfile.take();
+        assert_eq!(site.allows("etc/server.key"), [true, false]);
     }
 
     #[test]

@@ -36,12 +36,12 @@ mod tests {
             join_token: Some(secret()),
             ..Config::default()
         };
-        config.amqp_tls.password = Some(secret());
+        config.tls.amqp.password = Some(secret());
         let request = AddUserRequest {
             password: secret(),
             ..AddUserRequest::default()
         };
-        let shown = format!("{config:?} {:?} {request:?}", config.amqp_tls);
+        let shown = format!("{config:?} {:?} {request:?}", config.tls.amqp);
         assert!(!shown.contains(&secret()), "{shown}");
     }
 }

@@ -36,7 +36,7 @@ pub fn open(broker: &Arc<Broker>) -> anyhow::Result<()> {
         shards: config.shards,
         segment_bytes: config.storage.segment_bytes,
         recent_bytes: config.storage.recent_bytes,
-        transfer_bytes_per_second: config.transfer_rate.max(1),
+        transfer_bytes_per_second: config.recovery.transfer_rate.max(1),
         confirms_before_sync: !config.storage.log_sync,
         ..warren_cluster::Options::new(config.data_dir.clone(), config.node_name.clone())
     };

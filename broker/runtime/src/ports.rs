@@ -54,19 +54,19 @@ impl Port {
                 Service::Amqp,
                 config.amqp.clone(),
                 config.amqps.clone(),
-                &config.amqp_tls,
+                &config.tls.amqp,
             ),
             (
                 Service::Http,
                 vec![config.http],
                 Vec::from_iter(https),
-                &config.http_tls,
+                &config.tls.http,
             ),
             (
                 Service::Metrics,
                 vec![config.metrics],
                 Vec::from_iter(metrics_https),
-                &config.metrics_tls,
+                &config.tls.metrics,
             ),
         ];
         for &protocol in &config.protocols.enabled {

@@ -34,7 +34,7 @@ fn conf_lines_are_parsed_as_in_rabbitmq() {
     );
     assert_eq!(format!("{:?}", config.amqp), "[127.0.0.1:1, [::]:2]");
     assert_eq!(
-        (config.loopback_users.len(), config.amqp_tls.versions.len()),
+        (config.loopback_users.len(), config.tls.amqp.versions.len()),
         (0, 1)
     );
     let [version, key] = &config.notes[..] else {
@@ -173,7 +173,7 @@ fn manual_lists_the_ignored_and_refused_keys() {
 fn older_management_listener_without_a_certificate_uses_the_amqp_certificate() {
     let text = "ssl_options.certfile = c.pem\nssl_options.keyfile = k.pem\n\
                 management.listener.port = 15671\nmanagement.listener.ssl = true\n";
-    let certificate = |text: &str| of_conf(text).expect("is valid").http_tls.certfile;
+    let certificate = |text: &str| of_conf(text).expect("is valid").tls.http.certfile;
     assert_eq!(certificate(text), Some("c.pem".into()));
     let own = format!("{text}management.listener.ssl_opts.certfile = own.pem");
     assert_eq!(certificate(&own), Some("own.pem".into()));

@@ -10,7 +10,7 @@
 pub mod amqp_client;
 pub(crate) mod audit;
 pub(crate) mod backup;
-mod cluster;
+pub(crate) mod cluster;
 pub(crate) mod connections;
 pub mod formation;
 pub mod limits;

@@ -212,9 +212,9 @@ impl Config {
     ) -> (Vec<SocketAddr>, Vec<SocketAddr>, &TlsOptions) {
         let (listener, interface) = (self.protocols.listener(protocol), self.amqp_interface());
         let tls = match protocol {
-            OptionalProtocol::Mqtt | OptionalProtocol::Stomp => &self.amqp_tls,
-            OptionalProtocol::WebMqtt => &self.web_mqtt_tls,
-            OptionalProtocol::WebStomp => &self.web_stomp_tls,
+            OptionalProtocol::Mqtt | OptionalProtocol::Stomp => &self.tls.amqp,
+            OptionalProtocol::WebMqtt => &self.tls.web_mqtt,
+            OptionalProtocol::WebStomp => &self.tls.web_stomp,
         };
         let plain = listener
             .plain

@@ -11,6 +11,39 @@ use warren_broker_core::auth::sasl::Mechanism;
 use crate::keys::{Section, key, put, put_some};
 use crate::values::{boolean, integer, list, one_of, path, text};
 
+/// The TLS settings of all listeners.
+#[derive(Clone, PartialEq)]
+pub struct ListenerTls {
+    /// MQTT and STOMP over TCP use these settings too.
+    pub amqp: TlsOptions,
+    pub http: TlsOptions,
+    pub metrics: TlsOptions,
+    pub web_mqtt: TlsOptions,
+    pub web_stomp: TlsOptions,
+}
+
+impl ListenerTls {
+    pub fn all(&self) -> [&TlsOptions; 5] {
+        [
+            &self.amqp,
+            &self.http,
+            &self.metrics,
+            &self.web_mqtt,
+            &self.web_stomp,
+        ]
+    }
+
+    pub(crate) fn empty() -> Self {
+        Self {
+            amqp: TlsOptions::empty("ssl_options"),
+            http: TlsOptions::empty("management.ssl"),
+            metrics: TlsOptions::empty("prometheus.ssl"),
+            web_mqtt: TlsOptions::empty("web_mqtt.ssl"),
+            web_stomp: TlsOptions::empty("web_stomp.ssl"),
+        }
+    }
+}
+
 /// A listener's own certificate, and the rules for the certificates of its clients.
 #[derive(Clone, PartialEq, Default)]
 pub struct TlsOptions {
@@ -82,7 +115,7 @@ impl TlsOptions {
     }
 }
 
-/// The section of one listener's keys, which begin with `$prefix` and set `Config::$field`.
+/// The section of one listener's keys, which begin with `$prefix` and set `ListenerTls::$field`.
 macro_rules! listener_section {
     ($title:expr, $prefix:literal, $field:ident) => {
         Section {
@@ -93,34 +126,34 @@ macro_rules! listener_section {
                         "A PEM file with the server certificate and its intermediate CA \
                          certificates. See [TLS](../operate/tls.md).",
                     )
-                    .sets(|c, v| put_some(path(v), &mut c.$field.certfile)),
+                    .sets(|c, v| put_some(path(v), &mut c.tls.$field.certfile)),
                 key(concat!($prefix, ".keyfile"))
                     .about("A PEM file with the private key, unless `certfile` contains the key.")
-                    .sets(|c, v| put_some(path(v), &mut c.$field.keyfile)),
+                    .sets(|c, v| put_some(path(v), &mut c.tls.$field.keyfile)),
                 key(concat!($prefix, ".password"))
                     .about("The password of an encrypted private key.")
-                    .sets(|c, v| put_some(text(v), &mut c.$field.password)),
+                    .sets(|c, v| put_some(text(v), &mut c.tls.$field.password)),
                 key(concat!($prefix, ".cacertfile"))
                     .about("CA certificates that verify clients and complete the server's chain.")
-                    .sets(|c, v| put_some(path(v), &mut c.$field.cacertfile)),
+                    .sets(|c, v| put_some(path(v), &mut c.tls.$field.cacertfile)),
                 key(concat!($prefix, ".verify"))
                     .default("verify_none")
                     .about("`verify_peer` requests and verifies client certificates.")
-                    .sets(|c, v| put(verify(v), &mut c.$field.verify_peer)),
+                    .sets(|c, v| put(verify(v), &mut c.tls.$field.verify_peer)),
                 key(concat!($prefix, ".fail_if_no_peer_cert"))
                     .about("With `verify_peer`, `false` accepts clients without a certificate.")
-                    .sets(|c, v| put_some(boolean(v), &mut c.$field.fail_if_no_peer_cert)),
+                    .sets(|c, v| put_some(boolean(v), &mut c.tls.$field.fail_if_no_peer_cert)),
                 key(concat!($prefix, ".depth"))
                     .default("10")
                     .about("The maximum number of intermediate CAs in a client's chain.")
-                    .sets(|c, v| put(integer(v, 0, 255), &mut c.$field.depth)),
+                    .sets(|c, v| put(integer(v, 0, 255), &mut c.tls.$field.depth)),
                 key(concat!($prefix, ".versions"))
                     .list()
                     .default("tlsv1.3,tlsv1.2")
                     .about("The allowed TLS versions. Versions before 1.2 are not supported.")
                     .sets(|c, v| {
                         let notes = (concat!($prefix, ".versions"), &mut c.notes);
-                        put(versions(v, notes), &mut c.$field.versions)
+                        put(versions(v, notes), &mut c.tls.$field.versions)
                     }),
                 key(concat!($prefix, ".ciphers"))
                     .list()
@@ -130,7 +163,7 @@ macro_rules! listener_section {
                     )
                     .sets(|c, v| {
                         let notes = (concat!($prefix, ".ciphers"), &mut c.notes);
-                        put(ciphers(v, notes), &mut c.$field.ciphers)
+                        put(ciphers(v, notes), &mut c.tls.$field.ciphers)
                     }),
                 key(concat!($prefix, ".honor_cipher_order"))
                     .default("true")
@@ -138,19 +171,17 @@ macro_rules! listener_section {
                         "Prefer the server's cipher order to the client's. By default AES-128 is \
                          first.",
                     )
-                    .sets(|c, v| put(boolean(v), &mut c.$field.honor_cipher_order)),
+                    .sets(|c, v| put(boolean(v), &mut c.tls.$field.honor_cipher_order)),
             ],
         }
     };
 }
 
-pub(super) const SECTION: Section = listener_section!(Some("TLS"), "ssl_options", amqp_tls);
-pub(super) const MANAGEMENT_SECTION: Section = listener_section!(None, "management.ssl", http_tls);
-pub(super) const PROMETHEUS_SECTION: Section =
-    listener_section!(None, "prometheus.ssl", metrics_tls);
-pub(super) const WEB_MQTT_SECTION: Section = listener_section!(None, "web_mqtt.ssl", web_mqtt_tls);
-pub(super) const WEB_STOMP_SECTION: Section =
-    listener_section!(None, "web_stomp.ssl", web_stomp_tls);
+pub(super) const SECTION: Section = listener_section!(Some("TLS"), "ssl_options", amqp);
+pub(super) const MANAGEMENT_SECTION: Section = listener_section!(None, "management.ssl", http);
+pub(super) const PROMETHEUS_SECTION: Section = listener_section!(None, "prometheus.ssl", metrics);
+pub(super) const WEB_MQTT_SECTION: Section = listener_section!(None, "web_mqtt.ssl", web_mqtt);
+pub(super) const WEB_STOMP_SECTION: Section = listener_section!(None, "web_stomp.ssl", web_stomp);
 
 pub(super) const LOGIN_SECTION: Section = Section {
     title: Some("Authentication"),

@@ -215,7 +215,10 @@ fn sizes_and_durations_accept_units() {
     assert_eq!(config.memory_high_watermark, MemoryLimit::Absolute(1 << 30));
     assert_eq!(config.disk_free_limit, 2_000_000_000);
     assert_eq!(
-        (config.fence_after, config.replace_after_secs),
+        (
+            config.recovery.fence_after,
+            config.recovery.replace_after_secs
+        ),
         (20_000, 20)
     );
     assert_eq!(config.connections.heartbeat_secs, 120);

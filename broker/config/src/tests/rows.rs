@@ -83,8 +83,13 @@ fn released_defaults_are_unchanged() {
 fn former_names_set_the_same_fields_in_the_same_units() {
     assert_eq!(with("shutdown_timeout", "7").shutdown_timeout, 7);
     assert_eq!(with("cluster.shards", "7").shards, 7);
-    assert_eq!(with("cluster.replace_after", "7").replace_after_secs, 7);
-    assert_eq!(with("cluster.transfer_rate", "7").transfer_rate, 7);
+    assert_eq!(
+        with("cluster.replace_after", "7")
+            .recovery
+            .replace_after_secs,
+        7
+    );
+    assert_eq!(with("cluster.transfer_rate", "7").recovery.transfer_rate, 7);
     assert_eq!(with("log.young_bytes", "7").storage.recent_bytes, 7);
     assert_eq!(with("log.recent_bytes", "7").storage.recent_bytes, 7);
     assert_eq!(

@@ -270,7 +270,7 @@ pub async fn start(
         seek: settings.peers,
         secret: settings.secret.as_deref().map(ClusterSecret::new),
         handshake_timeout: HANDSHAKE_TIMEOUT,
-        replace_after: Duration::from_secs(config.replace_after_secs),
+        replace_after: Duration::from_secs(config.recovery.replace_after_secs),
         event_log: broker.events().event_log(),
     };
     let cluster = cluster::start(lane, options, listener, routes).await?;

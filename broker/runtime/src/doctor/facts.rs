@@ -147,13 +147,7 @@ fn has_plain_s3_endpoint(config: &Config) -> bool {
 
 fn public_secrets(config: &Config) -> Vec<String> {
     let own = ["tls/ca.key", "tls/node.key", "admin/key.pem"].map(|it| config.data_dir.join(it));
-    let listeners = [
-        &config.amqp_tls,
-        &config.http_tls,
-        &config.metrics_tls,
-        &config.web_mqtt_tls,
-        &config.web_stomp_tls,
-    ];
+    let listeners = config.tls.all();
     let keys = listeners.map(|it| it.keyfile.as_ref().or(it.certfile.as_ref()));
     let tokens = [
         &config.join_token_file,

@@ -189,7 +189,7 @@ pub async fn watch(broker: Arc<Broker>) {
             gone.forget();
             continue;
         }
-        let (now, after) = (broker.now(), broker.config().fence_after);
+        let (now, after) = (broker.now(), broker.config().recovery.fence_after);
         let is_gone = |node| broker.lane().is_unreachable(node);
         let fences = gone.check(&topology, now, after, is_gone);
         // The snapshot would keep all deleted queues in memory.

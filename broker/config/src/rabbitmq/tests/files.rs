@@ -95,7 +95,7 @@ fn later_lists_replace_earlier_ones_and_the_default_tags() -> Result<(), String>
     let terms = "[{rabbit, [{auth_mechanisms, ['EXTERNAL']}]}, {ssl, [{versions, ['tlsv1.3']}]}].";
     let config = load(&[("rabbitmq.conf", conf), ("advanced.config", terms)])?;
     assert_eq!(
-        (config.mechanisms.len(), config.amqp_tls.versions.len()),
+        (config.mechanisms.len(), config.tls.amqp.versions.len()),
         (1, 1)
     );
     assert_eq!(config.defaults.user_tags, ["custom"]);
@@ -109,7 +109,7 @@ fn flags_that_tune_the_erlang_runtime_do_not_prevent_the_start() -> Result<(), S
         -kernel inet_default_listen_options [{raw,6,18,<<136,19,0,0>>}]
         -kernel shell_history_path history inet_dist_listen_min 30000\"";
     let config = load(&[("env", env)])?;
-    assert_eq!(config.amqp_tls.versions.len(), 1);
+    assert_eq!(config.tls.amqp.versions.len(), 1);
     assert_eq!(config.cluster.port(), 30000);
     Ok(())
 }
