@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::Client;
+use crate::dispatch::work::Item;
 use crate::endpoint::context::StepContext;
 use crate::exception::Exception;
 use crate::ids::Token;
@@ -40,6 +41,22 @@ impl<P> Client<P> {
         cx: &mut StepContext<'_, '_>,
     ) -> Started {
         self.start_as(None, operation, channel, cx)
+    }
+
+    /// Records in the audit log that [`Client::check`] has denied an operation.
+    pub(crate) fn audit_denial(
+        &self,
+        operation: &Operation,
+        error: Exception,
+        cx: &mut StepContext<'_, '_>,
+    ) {
+        let ended = operation.ended(&self.endpoint.principal.vhost, Err(error));
+        cx.work.items.extend(ended.map(Box::new).map(Item::Ended));
+    }
+
+    /// Whether an operation has started and not ended.
+    pub(crate) fn has_operations(&self) -> bool {
+        !self.operations.is_empty()
     }
 
     fn start_as(

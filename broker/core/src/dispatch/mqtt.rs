@@ -88,7 +88,7 @@ impl SessionStore {
         {
             return Err(Exception::precondition(format!(
                 "{} cannot hold an MQTT session, because it is a stream, is not durable, or was \
-                 declared before Warren 0.4.0; delete the queue",
+                 declared before Warren 0.4.0; move its messages to another queue and delete it",
                 resource("queue", &queue.name, vhost.name())
             )));
         }
@@ -108,8 +108,15 @@ impl SessionStore {
     }
 
     /// Gives the session the durable queue that the connection has declared.
-    pub fn adopt(&self, queue: QueueId, token: Token, work: &mut Work) {
-        self.send(self.sessions, MqttRequest::Adopt(queue), token, work);
+    pub fn adopt(&self, client_id: &[u8], queue: QueueId, token: Token, work: &mut Work) {
+        let client_id = Bytes::copy_from_slice(client_id);
+        let request = MqttRequest::Adopt { queue, client_id };
+        self.send(self.sessions, request, token, work);
+    }
+
+    /// Reads the session's current state.
+    pub fn describe(&self, token: Token, work: &mut Work) {
+        self.send(self.sessions, MqttRequest::Describe, token, work);
     }
 
     pub fn update(&self, steps: Vec<PacketStep>, token: Token, work: &mut Work) {

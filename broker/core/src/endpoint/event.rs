@@ -15,6 +15,9 @@ use crate::dispatch::reply_address::ReplyAddress;
 use crate::ids::Token;
 use crate::shard::effect::{Delivered, Effect};
 
+/// The text of [`Event::Close`] when the node stops.
+pub const STOP_TEXT: &str = "broker forced connection closure with reason 'shutdown'";
+
 /// An event for one session. The events of one shard arrive in order. The topology that is passed
 /// with an event is at least as new as the event.
 #[derive(Clone, PartialEq, Eq, Debug)]

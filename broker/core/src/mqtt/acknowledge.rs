@@ -5,15 +5,19 @@
 
 use std::collections::VecDeque;
 
+use warren_cluster_core::ids::Instant;
 use warren_protocol::mqtt::{Ack, Packet, Reason};
 
 use super::failure::Failure;
 use super::window::Awaits;
 use super::{CHANNEL, MqttSession};
 use crate::endpoint::context::StepContext;
-use crate::ids::Token;
+use crate::ids::{MessageId, Token};
 use crate::shard::input::Verdict;
 use crate::shard::mqtt::PacketStep;
+
+/// The pause between two queries about the interrupted deliveries.
+const CHECK_MILLIS: u64 = 1000;
 
 /// The uncommitted steps of QoS 2. Each packet identifier has at most three of them.
 #[derive(Default)]
@@ -59,11 +63,17 @@ impl MqttSession {
         ack: &Ack<'_>,
         cx: &mut StepContext<'_, '_>,
     ) -> Result<(), Failure> {
-        match self.window.get(ack.id).map(|it| it.awaits) {
-            Some(Awaits::PubAck) => self.end_delivery(ack.id, verdict(ack), cx),
-            Some(_) => return Err(wrong_qos("PUBACK", ack.id)),
+        match self.window.get(ack.id).map(|it| (it.awaits, it.tag)) {
+            Some((Awaits::PubAck, tag)) => {
+                self.end_delivery(ack.id, verdict(ack), cx);
+                let is_retained = tag == 0;
+                if is_retained && self.terms.is_persistent {
+                    self.steps.push(PacketStep::Completed(ack.id));
+                }
+            }
             // Some clients acknowledge a delivery of their previous connection.
-            None => {}
+            Some((Awaits::SendingCommit, _)) | None => {}
+            Some(_) => return Err(wrong_qos("PUBACK", ack.id)),
         }
         Ok(())
     }
@@ -76,7 +86,7 @@ impl MqttSession {
         let (id, is_persistent) = (ack.id, self.terms.is_persistent);
         let Some(entry) = self.window.get(id) else {
             // The client answers an interrupted delivery again when that is resent.
-            if !ack.reason.is_error() && self.window.interrupted.iter().all(|it| it.0 != id) {
+            if !ack.reason.is_error() && !self.window.is_interrupted(id) && !self.will_resend(id) {
                 self.send(&Packet::PubRel(not_found(id)));
             }
             return Ok(());
@@ -157,6 +167,40 @@ impl MqttSession {
         }
     }
 
+    pub(super) fn schedule_interrupted_check(&mut self, now: Instant) {
+        let is_needed = !self.window.interrupted.is_empty();
+        self.window.check_at = is_needed.then(|| now.plus_millis(CHECK_MILLIS));
+    }
+
+    /// Queries the store about the interrupted deliveries that have not arrived. The arrival of a
+    /// later message does not prove that they have left the queue.
+    pub(super) fn check_interrupted(&mut self, cx: &mut StepContext<'_, '_>) {
+        let is_due = self.window.check_at.take_if(|at| *at <= cx.now).is_some();
+        if is_due && !self.window.interrupted.is_empty() {
+            let token = self.client.endpoint.token(CHANNEL);
+            self.store().describe(token, cx.work);
+        }
+    }
+
+    /// Sends PUBREL for the interrupted deliveries whose messages have left the queue. The client
+    /// may have received them, and would then drop the next message with the same identifier.
+    pub(super) fn release_interrupted(
+        &mut self,
+        outgoing: &[(u16, Option<MessageId>)],
+        now: Instant,
+    ) {
+        for (id, message) in std::mem::take(&mut self.window.interrupted) {
+            if outgoing.contains(&(id, None)) {
+                self.window.reserve(id, Awaits::PubComp, Some(message));
+                self.window.note_sent(message);
+                self.send(&Packet::PubRel(Ack::success(id)));
+            } else {
+                self.window.interrupted.push((id, message));
+            }
+        }
+        self.schedule_interrupted_check(now);
+    }
+
     /// Sends the new steps to the store, as one command.
     #[inline]
     pub(super) fn submit_steps(&mut self, cx: &mut StepContext<'_, '_>) {
@@ -185,17 +229,23 @@ impl MqttSession {
         self.resume_deliveries(cx);
     }
 
+    fn write_staged(&mut self, id: u16, awaits: Awaits) {
+        let packet = self.window.staged.pop_front().unwrap_or_default();
+        self.window.staged_bytes -= packet.len();
+        self.client.out().extend_from_slice(&packet);
+        if let Some(entry) = self.window.get(id) {
+            entry.awaits = awaits;
+        }
+    }
+
     fn step_committed(&mut self, step: PacketStep, cx: &mut StepContext<'_, '_>) {
         match step {
             PacketStep::Released(id) => self.complete_publish(id),
-            PacketStep::Sending(id, _) => {
-                let packet = self.window.staged.pop_front().unwrap_or_default();
-                self.window.staged_bytes -= packet.len();
-                self.client.out().extend_from_slice(&packet);
-                if let Some(entry) = self.window.get(id) {
-                    entry.awaits = Awaits::PubRec;
-                }
-            }
+            PacketStep::Sending(id, _) => self.write_staged(id, Awaits::PubRec),
+            PacketStep::SendingRetained(it) => match it.is_exactly_once {
+                true => self.write_staged(it.id, Awaits::PubRec),
+                false => self.write_staged(it.id, Awaits::PubAck),
+            },
             PacketStep::Received(id) => {
                 if self
                     .window

@@ -19,10 +19,13 @@ use crate::endpoint::producer::Publish;
 use crate::message::native::MqttPart;
 use crate::message::{self, MessageParts};
 use crate::shard::command::TTL_MILLIS_MAX;
+use crate::topology::route::for_each_extra_key;
 
 /// The maximum size of a message's MQTT properties. Their AMQP form must fit into one frame.
 const PROPERTIES_BYTES_MAX: usize = 96 * 1024;
 const HAS_ARRIVAL: u8 = 0b100;
+/// The difference between the clocks of healthy nodes (rule 12).
+const SKEW_MILLIS: u64 = 500;
 
 const RESPONSE_TOPIC: &str = "x-reply-to-topic";
 const CORRELATION_DATA: &str = "x-correlation-id";
@@ -303,6 +306,30 @@ impl<'a> StoredMessage<'a> {
             }
         }
         push_topic_name(self.parts.routing_key, sparkplug, &mut buffers.topic)
+    }
+
+    /// The topics of the `CC` and `BCC` keys of a message from another protocol.
+    pub(super) fn extra_topics(&self, sparkplug: bool) -> Vec<String> {
+        let mut topics = Vec::new();
+        if self.native.is_none() {
+            for_each_extra_key(Properties::from_raw(self.parts.properties), |key| {
+                let mut topic = String::new();
+                if push_topic_name(key, sparkplug, &mut topic) {
+                    topics.push(topic);
+                }
+            });
+        }
+        topics
+    }
+
+    /// Whether the Message Expiry Interval has passed by this node's clock.
+    #[inline]
+    pub(super) fn seems_expired(&self, clock: fn() -> u64) -> bool {
+        self.arrival.is_some_and(|arrival| {
+            let waited = clock().saturating_sub(arrival).saturating_sub(SKEW_MILLIS);
+            let ttl = message::ttl(Properties::from_raw(self.parts.properties));
+            ttl.is_some_and(|millis| millis < waited)
+        })
     }
 
     /// Appends the MQTT 5 properties.

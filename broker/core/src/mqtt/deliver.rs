@@ -1,8 +1,8 @@
 //! Writes messages as PUBLISH packets.
 //!
 //! Invariants:
-//! - a message is written only if its topic matches a current subscription. Routing alone cannot
-//!   tell, because routing keys know neither `$` topics nor a literal `*`;
+//! - a message is written only if it matches a current subscription, or if `unmatched.rs` allows
+//!   it. Routing cannot tell, because routing keys know neither `$` topics nor a literal `*`;
 //! - messages are written in the order of their queue, whatever their QoS;
 //! - the client's Receive Maximum and Maximum Packet Size are never exceeded.
 
@@ -13,8 +13,9 @@ use warren_protocol::mqtt::{Packet, Properties, Property, Publish, QoS, Version,
 use super::acknowledge::StepLog;
 use super::convert::{Buffers, StoredMessage};
 use super::subscriptions::{Subscription, SubscriptionTable};
+use super::unmatched::Unmatched;
 use super::window::{Awaits, InFlight, SendWindow};
-use super::{MqttSession, Terms};
+use super::{MqttOptions, MqttSession, Terms};
 use crate::client::{Admission, Client, Encoder, Outbox};
 use crate::discards::Discard;
 use crate::dispatch::mqtt::packet_id;
@@ -23,7 +24,8 @@ use crate::endpoint::consumer::deliver::parts;
 use crate::endpoint::context::StepContext;
 use crate::ids::MessageId;
 use crate::shard::effect::Delivered;
-use crate::shard::mqtt::PacketStep;
+use crate::shard::input::Verdict;
+use crate::shard::mqtt::{PacketStep, RETAINED_MAX, RetainedDelivery};
 
 /// The consumer tag at the session's queue.
 pub(super) const SESSION_TAG: &str = "mqtt";
@@ -37,9 +39,20 @@ const ALIAS_BYTES: usize = 5;
 pub(super) enum Source<'a> {
     Session(&'a Delivered),
     /// The queue of the shared subscription with this filter.
-    Group(&'a [u8]),
+    Group(&'a [u8], &'a Delivered),
     /// The retained messages for this filter.
     Retained(&'a [u8]),
+    /// The retained message for a delivery of the previous connection.
+    Resent(&'a RetainedDelivery),
+}
+
+/// The combined options of the subscriptions that match a message.
+#[derive(Default)]
+struct Grant {
+    is_matched: bool,
+    /// It is `None` if all these subscriptions exclude the message with No Local.
+    qos: Option<QoS>,
+    keeps_flag: bool,
 }
 
 /// The fields of the next packet, apart from those in the buffers.
@@ -48,6 +61,7 @@ struct Plan {
     dup: bool,
     qos: QoS,
     retain: bool,
+    /// With 0, the packet gets a free identifier when it is written.
     id: u16,
     payload_len: usize,
     message: Option<MessageId>,
@@ -55,6 +69,10 @@ struct Plan {
     is_staged: bool,
     /// The message is in flight already, so only its new tag is recorded.
     is_repeat: bool,
+    /// The message is not written, but returned to its queue.
+    is_expired: bool,
+    /// The message comes from the store of retained messages.
+    is_retained: bool,
 }
 
 /// Decides about each message, and then writes it.
@@ -64,12 +82,13 @@ pub(super) struct Deliverer<'a> {
     window: &'a mut SendWindow,
     steps: &'a mut StepLog,
     buffers: &'a mut Buffers,
-    sparkplug: bool,
+    unmatched: &'a mut Option<Box<Unmatched>>,
+    options: &'a MqttOptions,
     clock: fn() -> u64,
     /// The messages of queues wait.
     is_held: bool,
     plan: Plan,
-    unmatched: u64,
+    not_subscribed: u64,
     too_large: u64,
 }
 
@@ -87,10 +106,11 @@ impl MqttSession {
             window: &mut self.window,
             steps: &mut self.steps,
             buffers: self.buffers.get_or_insert_default(),
-            sparkplug: self.options.sparkplug,
+            unmatched: &mut self.unmatched,
+            options: &self.options,
             clock: self.client.endpoint.options.clock,
             plan: Plan::default(),
-            unmatched: 0,
+            not_subscribed: 0,
             too_large: 0,
         };
         write(
@@ -98,10 +118,20 @@ impl MqttSession {
             &mut self.client,
             &mut self.channel.consumers,
         );
-        if deliverer.unmatched + deliverer.too_large > 0 {
+        if deliverer.not_subscribed + deliverer.too_large > 0 {
             let discards = &mut self.client.endpoint.counters().discards;
-            discards[Discard::NotSubscribed] += deliverer.unmatched;
+            discards[Discard::NotSubscribed] += deliverer.not_subscribed;
             discards[Discard::PacketTooLarge] += deliverer.too_large;
+        }
+    }
+
+    /// Returns expired messages to their queues, whose leaders count or dead-letter them. A leader
+    /// redelivers a message that has not expired by the cluster's time (rule 12).
+    #[inline]
+    pub(super) fn requeue_expired(&mut self, cx: &mut StepContext<'_, '_>) {
+        let verdict = Verdict::Requeue { failed: false };
+        for tag in std::mem::take(&mut self.window.expired) {
+            self.channel.settle(tag, verdict, &mut self.client, cx);
         }
     }
 
@@ -122,19 +152,25 @@ impl Encoder for Deliverer<'_> {
             return Admission::Hold;
         }
         if consumer_tag != SESSION_TAG.as_bytes() {
-            return self.plan(Source::Group(consumer_tag), &next.message);
+            return self.plan(Source::Group(consumer_tag, next), &next.message);
         }
         if next.redelivered
             && let Some(admission) = self.admit_repeat(next.id)
         {
             return admission;
         }
-        // The queue has expired or dropped the interrupted deliveries that it has passed over.
-        self.abandon_interrupted(next.id.0);
         let admission = self.plan(Source::Session(next), &next.message);
-        if admission != Admission::Hold {
-            self.window.note_sent(next.id);
-            self.abandon_interrupted(next.id.0 + 1);
+        if admission == Admission::Hold || self.plan.is_expired {
+            return admission;
+        }
+        self.window.note_sent(next.id);
+        if let Some(id) = self.window.take_interrupted(next.id)
+            && admission == Admission::Skip
+        {
+            // Without PUBREL, the client might drop the next message with this identifier.
+            self.window
+                .reserve(id, Awaits::ReceivedCommit, Some(next.id));
+            self.steps.push(PacketStep::Received(id));
         }
         admission
     }
@@ -149,10 +185,9 @@ impl Deliverer<'_> {
     /// Handles a message that this connection has sent before. The queue delivers it again if this
     /// node was declared down, but MQTT resends only on a new connection.
     fn admit_repeat(&mut self, message: MessageId) -> Option<Admission> {
-        let id = packet_id(message);
-        match self.window.get(id).filter(|it| it.message == Some(message)) {
+        match self.window.find(message) {
             Some(entry) if entry.tag == 0 => Some(Admission::Skip),
-            Some(_) => {
+            Some(InFlight { id, .. }) => {
                 self.plan = Plan {
                     id,
                     is_repeat: true,
@@ -164,19 +199,14 @@ impl Deliverer<'_> {
         }
     }
 
-    /// Releases the identifiers of the interrupted deliveries below this message id. The client may
-    /// have received them, and would then drop the next message with the same identifier.
+    /// The identifier and the QoS with which the previous connection has begun this delivery.
     #[inline]
-    fn abandon_interrupted(&mut self, end: u64) {
-        while let Some((id, message)) = self.window.interrupted.pop_if(|it| it.1.0 < end) {
-            let (awaits, message) = (Awaits::ReceivedCommit, Some(message));
-            self.window.insert(InFlight {
-                id,
-                awaits,
-                tag: 0,
-                message,
-            });
-            self.steps.push(PacketStep::Received(id));
+    fn begun_as(&self, source: Source<'_>) -> Option<(u16, QoS)> {
+        match source {
+            Source::Session(it) => Some((self.window.interrupted_id(it.id)?, QoS::ExactlyOnce)),
+            Source::Resent(it) if it.is_exactly_once => Some((it.id, QoS::ExactlyOnce)),
+            Source::Resent(it) => Some((it.id, QoS::AtLeastOnce)),
+            Source::Group(..) | Source::Retained(_) => None,
         }
     }
 
@@ -184,38 +214,46 @@ impl Deliverer<'_> {
     #[inline]
     pub(super) fn plan(&mut self, source: Source<'_>, message: &Bytes) -> Admission {
         let stored = StoredMessage::new(parts(message));
-        let Some(mut plan) = self.apply_subscriptions(source, &stored) else {
-            return Admission::Skip;
-        };
-        let mut is_resumed = false;
-        if let Source::Session(delivered) = source {
-            is_resumed = self
-                .window
-                .interrupted
-                .last()
-                .is_some_and(|it| it.1 == delivered.id);
-            (plan.message, plan.id) = (Some(delivered.id), packet_id(delivered.id));
-            if delivered.redelivered && broken!("mqtt_resend_new_id") {
-                plan.id = self.window.free_id();
+        self.plan.is_expired = match source {
+            Source::Session(it) | Source::Group(_, it) => {
+                !it.redelivered && stored.seems_expired(self.clock)
             }
-            plan.dup = is_resumed || delivered.redelivered && plan.qos == QoS::AtLeastOnce;
+            Source::Retained(_) | Source::Resent(_) => false,
+        };
+        if self.plan.is_expired {
+            return Admission::Write;
         }
-        if is_resumed {
-            plan.qos = QoS::ExactlyOnce;
+        let mut plan = match self.apply_subscriptions(source, &stored) {
+            Ok(plan) => plan,
+            Err(admission) => return admission,
+        };
+        if let Source::Session(delivered) = source {
+            (plan.message, plan.id) = (Some(delivered.id), packet_id(delivered.id));
+            // Waiting for an interrupted delivery would block it, if it is behind this message.
+            if self.window.is_interrupted(plan.id)
+                || delivered.redelivered && broken!("mqtt_resend_new_id")
+            {
+                plan.id = 0;
+            }
+            plan.dup = delivered.redelivered && plan.qos == QoS::AtLeastOnce;
         }
-        plan.is_staged = plan.qos == QoS::ExactlyOnce && self.terms.is_persistent && !is_resumed;
+        if let Some((id, qos)) = self.begun_as(source) {
+            (plan.id, plan.qos, plan.dup) = (id, qos, true);
+        } else if self.terms.is_persistent && plan.qos != QoS::AtMostOnce {
+            plan.is_staged = plan.qos == QoS::ExactlyOnce || plan.is_retained;
+        }
         if !self.has_capacity(&plan) {
             return Admission::Hold;
         }
         if self.terms.version == Version::V5 {
-            stored.write_properties(self.sparkplug, self.clock, &mut self.buffers.properties);
+            let sparkplug = self.options.sparkplug;
+            stored.write_properties(sparkplug, self.clock, &mut self.buffers.properties);
         }
         if plan.packet(self.buffers, message).size(self.terms.version) > self.terms.packet_bytes_max
         {
             self.too_large += 1;
             return Admission::Skip;
         }
-        self.window.interrupted.pop_if(|_| is_resumed);
         self.plan = plan;
         match plan.qos {
             QoS::AtMostOnce => Admission::WriteSettled,
@@ -228,7 +266,9 @@ impl Deliverer<'_> {
         let window = &mut *self.window;
         let keeps_order =
             window.staged.is_empty() || plan.is_staged && window.staged_bytes < STAGED_BYTES_MAX;
+        let fills_store = plan.is_staged && plan.is_retained && window.len() >= RETAINED_MAX;
         keeps_order
+            && !fills_store
             && (plan.qos == QoS::AtMostOnce
                 || window.len() < self.terms.in_flight_max.into() && window.get(plan.id).is_none())
     }
@@ -240,66 +280,107 @@ impl Deliverer<'_> {
         &mut self,
         source: Source<'_>,
         stored: &StoredMessage<'_>,
-    ) -> Option<Plan> {
-        let (native, is_retained) = (
-            stored.native.as_ref(),
-            matches!(source, Source::Retained(_)),
-        );
+    ) -> Result<Plan, Admission> {
+        let is_retained = matches!(source, Source::Retained(_) | Source::Resent(_));
+        let mut grant = Grant::default();
+        self.buffers.properties.clear();
+        if stored.write_topic(self.options.sparkplug, self.buffers) {
+            grant = self.grant(source, stored, None);
+            if !grant.is_matched {
+                grant = self.grant_unmatched(source, stored)?;
+            }
+        }
+        self.not_subscribed += u64::from(!grant.is_matched && !is_retained);
+        let has_flag = stored.native.as_ref().is_some_and(|it| it.retain);
+        Ok(Plan {
+            qos: grant.qos.ok_or(Admission::Skip)?.min(stored.qos),
+            retain: has_flag && (is_retained || grant.keeps_flag),
+            payload_len: stored.parts.body.len(),
+            is_retained,
+            ..Plan::default()
+        })
+    }
+
+    /// Applies the subscriptions that match `name`, which is by default the message's topic.
+    #[inline]
+    fn grant(
+        &mut self,
+        source: Source<'_>,
+        stored: &StoredMessage<'_>,
+        name: Option<&str>,
+    ) -> Grant {
+        let (native, mut grant) = (stored.native.as_ref(), Grant::default());
         let is_own = native.is_some_and(|it| it.publisher == self.terms.client_hash);
-        let (mut is_matched, mut granted, mut keeps_flag) = (false, None, is_retained);
-        let has_topic = stored.write_topic(self.sparkplug, self.buffers);
-        let Buffers {
-            topic: name,
-            properties,
-            ..
-        } = &mut *self.buffers;
-        properties.clear();
+        let name = name.unwrap_or(self.buffers.topic.as_str());
+        let properties = &mut self.buffers.properties;
         let apply = |Subscription { options, id, .. }: &Subscription| {
-            is_matched = true;
+            grant.is_matched = true;
             if !(options.no_local && is_own) {
-                granted = granted.max(Some(options.qos));
-                keeps_flag |= options.retain_as_published;
+                grant.qos = grant.qos.max(Some(options.qos));
+                grant.keeps_flag |= options.retain_as_published;
                 if *id != 0 {
                     Property::SubscriptionId(*id).encode(properties);
                 }
             }
         };
         match source {
-            _ if !has_topic => {}
-            Source::Session(_) => self.subscriptions.for_each_match(name, apply),
-            Source::Group(filter) | Source::Retained(filter) => {
+            Source::Session(_) | Source::Resent(_) => {
+                self.subscriptions.for_each_match(name, apply)
+            }
+            Source::Group(filter, _) | Source::Retained(filter) => {
+                // A message from another exchange was addressed to the group's queue itself.
+                let is_addressed = stored.parts.exchange != self.options.exchange.as_bytes();
                 let matching = self.subscriptions.get(filter).filter(|it| {
-                    topic::matches(
-                        topic::split_shared(&it.filter).1.as_bytes(),
-                        name.as_bytes(),
-                    )
+                    let filter = topic::split_shared(&it.filter).1;
+                    is_addressed || topic::matches(filter.as_bytes(), name.as_bytes())
                 });
                 matching.into_iter().for_each(apply);
             }
         }
-        self.unmatched += u64::from(!is_matched && !is_retained);
-        Some(Plan {
-            qos: granted?.min(stored.qos),
-            retain: keeps_flag && native.is_some_and(|it| it.retain),
-            payload_len: stored.parts.body.len(),
-            ..Plan::default()
-        })
+        grant
+    }
+
+    /// Handles a message whose own topic matches no subscription.
+    #[cold]
+    fn grant_unmatched(
+        &mut self,
+        source: Source<'_>,
+        stored: &StoredMessage<'_>,
+    ) -> Result<Grant, Admission> {
+        for name in stored.extra_topics(self.options.sparkplug) {
+            let grant = self.grant(source, stored, Some(name.as_str()));
+            if grant.is_matched {
+                return Ok(grant);
+            }
+        }
+        let mut grant = Grant::default();
+        if let Source::Session(delivered) = source {
+            let is_sent = self.unmatched.get_or_insert_default().is_sent(delivered);
+            if is_sent.ok_or(Admission::Hold)? {
+                let levels = self.subscriptions.all().iter().map(|it| it.options.qos);
+                (grant.is_matched, grant.qos) = (true, levels.max().or(Some(QoS::AtLeastOnce)));
+            }
+        }
+        Ok(grant)
     }
 
     /// Writes the message that [`Self::plan`] has just admitted. A retained message has the tag 0.
     #[inline]
     pub(super) fn write_planned(&mut self, outbox: &mut Outbox, tag: u64, message: &Bytes) {
         let (mut plan, version) = (self.plan, self.terms.version);
+        if plan.is_expired {
+            return self.window.expired.push(tag);
+        }
         if plan.is_repeat {
             return self.window.extra_tags.push((plan.id, tag));
         }
         if plan.qos != QoS::AtMostOnce {
-            if plan.message.is_none() {
+            if plan.id == 0 {
                 plan.id = self.window.free_id();
             }
             let awaits = match plan.qos {
-                QoS::AtLeastOnce => Awaits::PubAck,
                 _ if plan.is_staged => Awaits::SendingCommit,
+                QoS::AtLeastOnce => Awaits::PubAck,
                 _ => Awaits::PubRec,
             };
             self.window.insert(InFlight {
@@ -308,6 +389,9 @@ impl Deliverer<'_> {
                 tag,
                 message: plan.message,
             });
+        }
+        if plan.is_staged {
+            self.steps.push(plan.step(&self.buffers.topic));
         }
         if self.terms.aliases_max > 0
             && plan.packet(self.buffers, message).size(version) + ALIAS_BYTES
@@ -326,7 +410,6 @@ impl Deliverer<'_> {
             let bytes = Packet::Publish(publish).to_vec(version);
             self.window.staged_bytes += bytes.len();
             self.window.staged.push_back(bytes);
-            self.steps.push(PacketStep::Sending(plan.id, plan.message));
         } else {
             publish.encode_head(version, outbox.tail());
             outbox.append(message, publish.payload);
@@ -335,6 +418,18 @@ impl Deliverer<'_> {
 }
 
 impl Plan {
+    /// The step that the store commits before a staged packet is written.
+    fn step(&self, topic: &str) -> PacketStep {
+        if !self.is_retained {
+            return PacketStep::Sending(self.id, self.message);
+        }
+        PacketStep::SendingRetained(RetainedDelivery {
+            id: self.id,
+            is_exactly_once: self.qos == QoS::ExactlyOnce,
+            topic: topic.as_bytes().into(),
+        })
+    }
+
     #[inline]
     fn packet<'a>(&self, buffers: &'a Buffers, message: &'a [u8]) -> Publish<'a> {
         Publish {

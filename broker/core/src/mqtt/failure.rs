@@ -6,6 +6,7 @@ use warren_protocol::mqtt::{self, ConnAck, Packet, Properties, Property, Reason,
 use super::MqttSession;
 use crate::client::{Lifecycle as _, Phase};
 use crate::endpoint::context::StepContext;
+use crate::endpoint::event::STOP_TEXT;
 use crate::exception::Exception;
 use crate::printable::printable;
 
@@ -48,6 +49,7 @@ impl From<Exception> for Failure {
         let reason = match error.code {
             ReplyCode::AccessRefused | ReplyCode::NotAllowed => Reason::NOT_AUTHORIZED,
             ReplyCode::ResourceError => Reason::QUOTA_EXCEEDED,
+            ReplyCode::ConnectionForced if error.text == STOP_TEXT => Reason::SERVER_SHUTTING_DOWN,
             ReplyCode::ConnectionForced => Reason::ADMINISTRATIVE_ACTION,
             _ => Reason::IMPLEMENTATION_ERROR,
         };
@@ -95,9 +97,9 @@ impl MqttSession {
         }
         let reason = match reason {
             // Only DISCONNECT may have these codes.
-            Reason::ADMINISTRATIVE_ACTION | Reason::SESSION_TAKEN_OVER => {
-                Reason::SERVER_UNAVAILABLE
-            }
+            Reason::ADMINISTRATIVE_ACTION
+            | Reason::SESSION_TAKEN_OVER
+            | Reason::SERVER_SHUTTING_DOWN => Reason::SERVER_UNAVAILABLE,
             other => other,
         };
         let refusal = ConnAck {

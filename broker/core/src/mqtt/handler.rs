@@ -1,6 +1,6 @@
 //! Connects the MQTT session to the layer that all protocols share.
 //!
-//! Invariant: after its release, a session only waits for the outcomes of its publishes.
+//! Invariant: after its release, a session only finishes its publishes and its operations.
 
 use warren_cluster_core::batch::Outcome;
 use warren_cluster_core::ids::Instant;
@@ -20,6 +20,17 @@ use crate::exception::Exception;
 use crate::ids::Token;
 use crate::operations::Answer;
 use crate::shard::effect::{Effect, Refusal, Reply};
+
+impl MqttSession {
+    /// The time by which the cluster must have stored the session or its changed subscriptions.
+    #[inline]
+    fn request_deadline(&self) -> Option<Instant> {
+        match &self.reconciliation {
+            Some(reconciliation) => Some(reconciliation.deadline),
+            None => self.handshake.as_ref()?.deadline,
+        }
+    }
+}
 
 impl Handler for MqttSession {
     type State = ();
@@ -71,6 +82,9 @@ impl Handler for MqttSession {
     }
 
     fn resume(&mut self, cx: &mut StepContext<'_, '_>) {
+        if self.unmatched.is_some() {
+            self.resume_deliveries(cx);
+        }
         let result = self
             .advance_handshake(cx)
             .and_then(|()| self.recheck_subscriptions(cx));
@@ -83,6 +97,12 @@ impl Handler for MqttSession {
         result: Result<Answer, Exception>,
         cx: &mut StepContext<'_, '_>,
     ) {
+        if self.client.is_released() {
+            if let Ok(Answer::QueueDeclared { name, .. }) = &result {
+                self.hand_over_queue(name, cx);
+            }
+            return self.delete_empty_groups(cx);
+        }
         let declaring = self.handshake.as_mut().and_then(|it| it.declaring.take());
         let result = match (declaring, result) {
             (Some(_), Ok(_)) => self.advance_handshake(cx),
@@ -160,6 +180,10 @@ impl Handler for MqttSession {
             _ => {}
         }
         self.submit_steps(cx);
+        self.requeue_expired(cx);
+        if self.unmatched.is_some() {
+            self.decide_unmatched(cx);
+        }
     }
 
     fn fail(&mut self, error: Exception, _: Cause, cx: &mut StepContext<'_, '_>) {
@@ -175,11 +199,12 @@ impl Handler for MqttSession {
         (self.handshake, self.partial) = (None, None);
         (self.reconciliation, self.retained) = (None, None);
         self.channel.release(&mut self.client, cx);
+        self.delete_empty_groups(cx);
     }
 
     #[inline]
     fn is_waiting(&self) -> bool {
-        self.deadline().is_some() || self.unconfirmed.pauses_reading()
+        self.request_deadline().is_some() || self.unconfirmed.pauses_reading()
     }
 
     fn is_busy(&self) -> bool {
@@ -188,14 +213,12 @@ impl Handler for MqttSession {
 
     #[inline]
     fn deadline(&self) -> Option<Instant> {
-        match &self.reconciliation {
-            Some(reconciliation) => Some(reconciliation.deadline),
-            None => self.handshake.as_ref()?.deadline,
-        }
+        self.request_deadline().or(self.window.check_at)
     }
 
     fn poll(&mut self, cx: &mut StepContext<'_, '_>) {
-        if self.deadline().is_some_and(|deadline| deadline <= cx.now) {
+        self.check_interrupted(cx);
+        if self.request_deadline().is_some_and(|at| at <= cx.now) {
             let text = "the cluster did not store the session or its subscriptions in time";
             self.close(&Failure::unavailable(text), cx);
         }
@@ -210,8 +233,10 @@ impl Handler for MqttSession {
     fn consumer_forbidden(&mut self, _: u32, _: Exception, _: &mut StepContext<'_, '_>) {}
 
     fn permissions_changed(&mut self, cx: &mut StepContext<'_, '_>) {
-        self.must_recheck = true;
-        let result = self.recheck_subscriptions(cx);
+        (self.must_recheck, self.unmatched) = (true, None);
+        let result = self
+            .recheck_will(cx)
+            .and_then(|()| self.recheck_subscriptions(cx));
         self.close_on_error(result, cx);
     }
 

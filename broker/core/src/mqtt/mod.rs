@@ -7,14 +7,15 @@
 //! |---|---|
 //! | connecting | `input.rs`, `login.rs`, `ownership.rs` |
 //! | publishing | `publish.rs`, `confirms.rs` |
-//! | subscribing | `subscribe.rs`, `reconcile.rs`, `subscriptions.rs` |
-//! | delivering | `deliver.rs`, `retained.rs`, `window.rs`, `acknowledge.rs` |
+//! | subscribing | `subscribe.rs`, `reconcile.rs`, `subscriptions.rs`, `cleanup.rs` |
+//! | delivering | `deliver.rs`, `unmatched.rs`, `retained.rs`, `window.rs`, `acknowledge.rs` |
 //! | conversion to and from AMQP | `keys.rs`, `convert.rs` |
 //!
 //! Invariant: in steady state, a message at QoS 0 or 1 causes no allocation in this module, unless
 //! its topic contains a dot or it has many user properties.
 
 mod acknowledge;
+mod cleanup;
 mod confirms;
 mod convert;
 mod deliver;
@@ -30,6 +31,7 @@ mod reconcile;
 mod retained;
 mod subscribe;
 mod subscriptions;
+mod unmatched;
 mod window;
 
 #[cfg(test)]
@@ -50,6 +52,7 @@ use self::ownership::Ownership;
 use self::reconcile::Reconciliation;
 use self::retained::RetainedReader;
 use self::subscriptions::SubscriptionTable;
+use self::unmatched::Unmatched;
 use self::window::SendWindow;
 use crate::client::{Channel, Client};
 use crate::endpoint::context::StepContext;
@@ -97,6 +100,9 @@ pub struct MqttSession {
     /// Permissions have changed, and deliveries wait until the subscriptions are checked again.
     must_recheck: bool,
     reconciliation: Option<Box<Reconciliation>>,
+    /// The exchanges of the groups that the session has begun to join.
+    joining: Vec<Vec<u8>>,
+    unmatched: Option<Box<Unmatched>>,
     retained: Option<Box<RetainedReader>>,
     window: SendWindow,
     steps: StepLog,
@@ -131,6 +137,8 @@ impl MqttSession {
             subscriptions: SubscriptionTable::default(),
             must_recheck: false,
             reconciliation: None,
+            joining: Vec::new(),
+            unmatched: None,
             retained: None,
             window: SendWindow::default(),
             steps: StepLog::default(),

@@ -25,7 +25,8 @@ use crate::shard::mqtt::{EndReason, MqttReply, Will};
 /// A connection's claim on its session.
 pub(super) struct Ownership {
     store: SessionStore,
-    publishes_will: bool,
+    /// The routing key of the will, unless there is none or it is cancelled.
+    will_key: Option<Box<[u8]>>,
     /// CONNECT had a session expiry interval other than 0.
     may_extend: bool,
     /// The session expiry interval from DISCONNECT.
@@ -37,6 +38,18 @@ pub(super) struct PendingWill {
     converted: Buffers,
     payload: Vec<u8>,
     delay: u32,
+}
+
+fn will_needs<'a>(exchange: &'a str, key: &'a [u8]) -> [Need<'a>; 2] {
+    let (access, exchange) = (Access::Write, exchange.as_bytes());
+    [
+        Need::Resource(access, Resource::Exchange(exchange)),
+        Need::Topic {
+            access,
+            exchange,
+            key,
+        },
+    ]
 }
 
 impl MqttSession {
@@ -111,8 +124,9 @@ impl MqttSession {
         let (clean_start, requested) = (handshake.clean_start, handshake.requested_expiry);
         let expiry = requested.min(self.options.session_expiry_seconds_max);
         let will = handshake.will.take();
+        let will_key = will.as_ref().map(|it| Box::from(&it.converted.key[..]));
         let will = will.map(|will| self.checked_will(&will, cx)).transpose()?;
-        let (publishes_will, token) = (will.is_some(), self.client.endpoint.token(CHANNEL));
+        let token = self.client.endpoint.token(CHANNEL);
         let connect = Connect {
             clean_start,
             expiry,
@@ -122,7 +136,7 @@ impl MqttSession {
         self.terms.is_persistent = expiry > 0;
         self.ownership = Some(Ownership {
             store,
-            publishes_will,
+            will_key,
             may_extend: requested > 0,
             new_expiry: None,
         });
@@ -135,16 +149,7 @@ impl MqttSession {
         let (vhost, id) = (self.vhost(cx)?, &self.terms.client_id);
         let handshake = self.handshake.get_or_insert_default();
         if let Some(will) = &handshake.will {
-            let (access, exchange) = (Access::Write, self.options.exchange.as_bytes());
-            let key = &will.converted.key;
-            let needs = [
-                Need::Resource(access, Resource::Exchange(exchange)),
-                Need::Topic {
-                    access,
-                    exchange,
-                    key,
-                },
-            ];
+            let needs = will_needs(&self.options.exchange, &will.converted.key);
             if !self.client.may_start_request(&needs, cx) {
                 return Ok(false);
             }
@@ -164,8 +169,18 @@ impl MqttSession {
         if !self.client.may_start_request(&needs, cx) {
             return Ok(false);
         }
-        if self.client.check(needs[0], cx).is_err() {
-            self.client.check(needs[1], cx)?;
+        if self.client.check(needs[0], cx).is_err()
+            && let Err(error) = self.client.check(needs[1], cx)
+        {
+            if handshake.clean_start {
+                let delete = Operation::DeleteQueue {
+                    name: session_queue(id.as_bytes()),
+                    if_unused: false,
+                    if_empty: false,
+                };
+                self.client.audit_denial(&delete, error.clone(), cx);
+            }
+            return Err(error.into());
         }
         Ok(true)
     }
@@ -200,6 +215,19 @@ impl MqttSession {
         })
     }
 
+    /// Cancels the will and fails if the user may no longer publish it.
+    pub(super) fn recheck_will(&mut self, cx: &StepContext<'_, '_>) -> Result<(), Failure> {
+        if let Some(ownership) = &mut self.ownership
+            && let Some(key) = ownership.will_key.take()
+        {
+            for need in will_needs(&self.options.exchange, &key) {
+                self.client.check(need, cx)?;
+            }
+            ownership.will_key = Some(key);
+        }
+        Ok(())
+    }
+
     pub(super) fn take_store_reply(
         &mut self,
         token: Token,
@@ -207,6 +235,10 @@ impl MqttSession {
         cx: &mut StepContext<'_, '_>,
     ) -> Result<(), Failure> {
         match reply {
+            MqttReply::Connected(state) if self.handshake.is_none() => {
+                self.release_interrupted(&state.outgoing, cx.now);
+                Ok(())
+            }
             MqttReply::Connected(connected) => {
                 if let Some(handshake) = &mut self.handshake
                     && self.reconciliation.is_none()
@@ -255,7 +287,9 @@ impl MqttSession {
                 return Err(Failure::protocol(text));
             }
             ownership.new_expiry = expiry.map(|it| it.min(self.options.session_expiry_seconds_max));
-            ownership.publishes_will &= status.reason != Reason::SUCCESS;
+            if status.reason == Reason::SUCCESS {
+                ownership.will_key = None;
+            }
         }
         self.finish(cx);
         Ok(())
@@ -267,11 +301,11 @@ impl MqttSession {
         let has_published = endpoint.publisher.newest().is_none();
         if let Some(it) = self
             .ownership
-            .take_if(|it| has_published || !it.publishes_will)
+            .take_if(|it| has_published || it.will_key.is_none())
         {
             let (id, token) = (self.terms.client_id.as_bytes(), endpoint.token(CHANNEL));
             it.store
-                .disconnect(id, it.publishes_will, it.new_expiry, token, cx.work);
+                .disconnect(id, it.will_key.is_some(), it.new_expiry, token, cx.work);
         }
     }
 }

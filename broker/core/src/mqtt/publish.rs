@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use warren_protocol::Properties;
+use warren_protocol::limits::FRAME_MAX_BYTES_DEFAULT;
 use warren_protocol::mqtt::{Property, Publish, QoS, Reason};
 
 use super::confirms::Route;
@@ -137,8 +138,11 @@ impl MqttSession {
             reason: Reason::PACKET_TOO_LARGE,
             ..Failure::from(error)
         };
+        // Properties are stored in two forms, but no message may be larger than one from AMQP.
+        let metadata = converted.properties.len() + address.native.len();
+        let excess = metadata.saturating_sub(FRAME_MAX_BYTES_DEFAULT as usize);
         endpoint
-            .check_size(payload.len() as u64)
+            .check_size((payload.len() + excess) as u64)
             .map_err(too_large)?;
         let published = Properties::from_raw(&converted.properties);
         let intercepted = endpoint.validate(&address, published, None, cx)?;

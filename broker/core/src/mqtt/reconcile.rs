@@ -18,11 +18,11 @@ use super::subscribe::Response;
 use super::subscriptions::{Subscription, SubscriptionTable, binding_key, is_shared};
 use super::{CHANNEL, MqttSession};
 use crate::client::Started;
-use crate::definitions::mqtt::session_queue;
+use crate::definitions::mqtt::{MARKER, session_queue};
 use crate::definitions::{Bind, DeclareExchange, DeclareQueue, DestinationKind, QueueKind};
 use crate::endpoint::context::StepContext;
 use crate::endpoint::{consumer, short};
-use crate::exception::Exception;
+use crate::exception::{Exception, resource};
 use crate::ids::Token;
 use crate::operations::{Answer, Operation};
 use crate::topology::Vhost;
@@ -196,7 +196,8 @@ impl MqttSession {
                 let queue = *self.queue.insert(vhost.require_queue(&name)?.id());
                 if self.terms.is_persistent {
                     let token = self.client.endpoint.token(CHANNEL);
-                    self.store().adopt(queue, token, cx.work);
+                    let id = self.terms.client_id.as_bytes();
+                    self.store().adopt(id, queue, token, cx.work);
                     state.awaited.insert(token, None);
                 }
             }
@@ -207,10 +208,7 @@ impl MqttSession {
         let options = &self.options;
         Ok(match state.stage {
             Stage::Start | Stage::DeclareQueue | Stage::AdoptQueue => Vec::new(),
-            Stage::DeclareGroups => state
-                .groups()
-                .map(|(name, _)| declare_group(name))
-                .collect(),
+            Stage::DeclareGroups => self.declare_groups(state, vhost),
             Stage::Bind => state
                 .added()
                 .map(|it| Operation::Bind(it.to_binding(queue, options)))
@@ -232,6 +230,24 @@ impl MqttSession {
                 Vec::new()
             }
         })
+    }
+
+    /// Refuses a group whose name another queue has, because members would take its messages.
+    fn declare_groups(&mut self, state: &mut Reconciliation, vhost: &Vhost) -> Vec<Operation> {
+        let names = Vec::from_iter(state.groups().map(|it| it.0));
+        for name in &names {
+            if vhost
+                .queue(name)
+                .is_some_and(|it| !it.is_declared_by_mqtt())
+            {
+                let queue = resource("queue", name, vhost.name());
+                let text = format!("{queue} was not declared by MQTT; use another group name");
+                state.error = Some(Exception::precondition(text));
+                return Vec::new();
+            }
+        }
+        self.joining.extend_from_slice(&names);
+        names.into_iter().map(declare_group).collect()
     }
 
     fn declare_session_queue(&self, vhost: &Vhost, default_kind: QueueKind) -> Operation {
@@ -354,7 +370,9 @@ fn declare_durable(name: Vec<u8>, vhost: &Vhost, default_kind: QueueKind) -> Ope
         durable: true,
         exclusive: false,
         auto_delete: false,
-        arguments: existing.unwrap_or_else(|| classic(default_kind)),
+        arguments: existing
+            .unwrap_or_else(|| classic(default_kind))
+            .with(MARKER, true),
     })
 }
 

@@ -12,13 +12,20 @@ use bytes::Bytes;
 use warren_cluster_core::broken;
 
 use super::deliver::Source;
+use super::window::Awaits;
 use super::{CHANNEL, MqttSession};
 use crate::client::Admission;
 use crate::endpoint::context::StepContext;
 use crate::ids::Token;
+use crate::shard::mqtt::{PacketStep, RetainedDelivery};
 
 #[derive(Default)]
 pub(super) struct RetainedReader {
+    /// The previous connection's unacknowledged deliveries. They precede all other deliveries, so
+    /// that none takes their packet identifiers.
+    resends: IntoIter<RetainedDelivery>,
+    /// The delivery whose topic is the current filter.
+    resending: Option<RetainedDelivery>,
     /// The filters that have not been started. Each belongs to a subscription.
     waiting: BTreeSet<Box<str>>,
     filter: Bytes,
@@ -35,6 +42,31 @@ impl MqttSession {
                 .get_or_insert_default()
                 .waiting
                 .extend(filters);
+        }
+    }
+
+    pub(super) fn resend_retained(&mut self, deliveries: Vec<RetainedDelivery>) {
+        if !deliveries.is_empty() {
+            self.retained.get_or_insert_default().resends = deliveries.into_iter();
+        }
+    }
+
+    /// Whether a retained message is about to be resent with this packet identifier.
+    pub(super) fn will_resend(&self, id: u16) -> bool {
+        self.retained.as_ref().is_some_and(|reader| {
+            let mut all = reader.resending.iter().chain(reader.resends.as_slice());
+            all.any(|it| it.id == id)
+        })
+    }
+
+    /// Ends a delivery that cannot be resent, because its topic has no value or no subscription.
+    fn abandon_resend(&mut self, delivery: &RetainedDelivery) {
+        let id = delivery.id;
+        if delivery.is_exactly_once {
+            self.window.reserve(id, Awaits::ReceivedCommit, None);
+            self.steps.push(PacketStep::Received(id));
+        } else {
+            self.steps.push(PacketStep::Completed(id));
         }
     }
 
@@ -74,7 +106,11 @@ impl MqttSession {
             while client.has_room()
                 && let Some(message) = reader.page.as_slice().first()
             {
-                match deliverer.plan(Source::Retained(&reader.filter), message) {
+                let source = match &reader.resending {
+                    Some(delivery) => Source::Resent(delivery),
+                    None => Source::Retained(&reader.filter),
+                };
+                match deliverer.plan(source, message) {
                     Admission::Hold => break,
                     Admission::Skip => {}
                     Admission::Write | Admission::WriteSettled => {
@@ -84,13 +120,22 @@ impl MqttSession {
                 reader.page.next();
             }
         });
+        if reader.page.as_slice().is_empty()
+            && let Some(delivery) = reader.resending.take()
+            && self.window.get(delivery.id).is_none()
+        {
+            self.abandon_resend(&delivery);
+        }
         self.submit_steps(cx);
         if reader.page.as_slice().is_empty() {
             let after = reader
                 .next
                 .take()
                 .filter(|_| self.subscriptions.get(&reader.filter).is_some());
-            if after.is_none() {
+            if let Some(delivery) = reader.resends.next() {
+                reader.filter = Bytes::copy_from_slice(&delivery.topic);
+                reader.resending = Some(delivery);
+            } else if after.is_none() {
                 let Some(filter) = reader.waiting.pop_first() else {
                     return self.resume_deliveries(cx);
                 };

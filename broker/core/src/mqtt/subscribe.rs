@@ -18,9 +18,10 @@ use crate::definitions::DestinationKind;
 use crate::endpoint::context::StepContext;
 use crate::exception::Exception;
 use crate::ids::QueueId;
+use crate::operations::Operation;
 
 const TO_SUBSCRIBE: &[Access] = &[Access::Configure, Access::Write, Access::Read];
-const TO_RECEIVE: &[Access] = &[Access::Read];
+pub(super) const TO_RECEIVE: &[Access] = &[Access::Read];
 
 /// The packets that the client gets once its subscriptions have changed.
 pub(super) enum Response {
@@ -50,7 +51,7 @@ pub(super) fn permission_name(client_id: &str, qos: QoS) -> Vec<u8> {
 
 impl MqttSession {
     /// Checks the permissions for a subscription. Returns `None` if the check has to wait.
-    fn authorize(
+    pub(super) fn authorize(
         &mut self,
         subscription: &Subscription,
         on_queue: &[Access],
@@ -147,7 +148,7 @@ impl MqttSession {
             _ => None,
         });
         let (mut changes, mut codes, mut retained) = (Changes::new(), Vec::new(), Vec::new());
-        let (mut total, mut denial) = (self.subscriptions.all().len(), None);
+        let (mut total, mut denied) = (self.subscriptions.all().len(), Vec::new());
         for (filter, requested) in packet.subscriptions.iter() {
             let (options, handling) = self.grant(filter, requested)?;
             let is_new = self.subscriptions.get(filter).is_none() && !changes.contains_key(filter);
@@ -163,7 +164,7 @@ impl MqttSession {
             codes.push(match self.authorize(&subscription, TO_SUBSCRIBE, cx) {
                 None => return Ok(Handled::Later),
                 Some(Err(error)) => {
-                    denial = self.options.disconnect_on_unauthorized.then_some(error);
+                    denied.push((subscription, error));
                     Reason::NOT_AUTHORIZED.0
                 }
                 Some(Ok(())) if is_new && total >= self.options.subscriptions_max => {
@@ -181,7 +182,7 @@ impl MqttSession {
                 }
             });
         }
-        let id = packet.id;
+        let (id, denial) = (packet.id, self.report_denials(denied, cx));
         self.change(
             changes,
             Response::SubAck {
@@ -192,6 +193,21 @@ impl MqttSession {
             },
             cx,
         )
+    }
+
+    /// Records denied subscriptions in the audit log. Returns the error that closes the connection.
+    fn report_denials(
+        &self,
+        mut denied: Vec<(Subscription, Exception)>,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Option<Exception> {
+        for (subscription, error) in &denied {
+            let queue = permission_name(&self.terms.client_id, subscription.options.qos);
+            let bind = Operation::Bind(subscription.route_to(&queue, &self.options));
+            self.client.audit_denial(&bind, error.clone(), cx);
+        }
+        let (_, error) = denied.pop()?;
+        self.options.disconnect_on_unauthorized.then_some(error)
     }
 
     pub(super) fn handle_unsubscribe(
@@ -251,6 +267,8 @@ impl MqttSession {
             connected.is_present,
             self.window.restore(&connected.outgoing),
         );
+        self.schedule_interrupted_check(cx.now);
+        self.resend_retained(connected.retained);
         self.change(
             changes,
             Response::ConnAck {
@@ -347,6 +365,7 @@ impl MqttSession {
                 }));
             }
         }
+        self.joining = Vec::new();
         self.resume_deliveries(cx);
         self.recheck_subscriptions(cx)
     }

@@ -2,10 +2,13 @@
 //!
 //! Invariants:
 //! - no two deliveries have the same packet identifier;
-//! - a message of the session's queue has the same identifier on every connection.
+//! - a message of the session's queue has the same identifier on every connection, unless an
+//!   interrupted delivery still has that identifier.
 
 use std::collections::VecDeque;
 use std::ops::Range;
+
+use warren_cluster_core::ids::Instant;
 
 use crate::dispatch::mqtt::FREE_PACKET_IDS;
 use crate::ids::MessageId;
@@ -39,9 +42,13 @@ pub(super) struct InFlight {
 pub(super) struct SendWindow {
     /// Sorted by identifier. Identifiers mostly ascend, so entries come and go at the ends.
     in_flight: VecDeque<InFlight>,
-    /// The deliveries at QoS 2 that the previous connection began, with the oldest message last.
-    /// The queue will deliver them again.
+    /// The deliveries at QoS 2 that the previous connection began. The queue will deliver them
+    /// again, in any order, unless it expires or drops them.
     pub(super) interrupted: Vec<(u16, MessageId)>,
+    /// The time at which to ask the store whether the interrupted deliveries are still queued.
+    pub(super) check_at: Option<Instant>,
+    /// The tags of the messages that have expired before they could be written.
+    pub(super) expired: Vec<u64>,
     /// The further tags of messages that the queue has delivered twice, by packet identifier.
     pub(super) extra_tags: Vec<(u16, u64)>,
     /// The messages of the session's queue that this connection has sent most recently.
@@ -62,18 +69,42 @@ impl SendWindow {
             if let Some(message) = message {
                 self.interrupted.push((id, message));
             } else {
-                self.insert(InFlight {
-                    id,
-                    awaits: Awaits::PubComp,
-                    tag: 0,
-                    message,
-                });
+                self.reserve(id, Awaits::PubComp, None);
                 releases.push(id);
             }
         }
-        self.interrupted
-            .sort_unstable_by_key(|it| std::cmp::Reverse(it.1));
         releases
+    }
+
+    #[inline]
+    pub(super) fn is_interrupted(&self, id: u16) -> bool {
+        self.interrupted.iter().any(|it| it.0 == id)
+    }
+
+    #[inline]
+    pub(super) fn interrupted_id(&self, message: MessageId) -> Option<u16> {
+        Some(self.interrupted.iter().find(|it| it.1 == message)?.0)
+    }
+
+    #[inline]
+    pub(super) fn take_interrupted(&mut self, message: MessageId) -> Option<u16> {
+        let at = self.interrupted.iter().position(|it| it.1 == message)?;
+        Some(self.interrupted.remove(at).0)
+    }
+
+    pub(super) fn find(&self, message: MessageId) -> Option<InFlight> {
+        let mut all = self.in_flight.iter().copied();
+        all.find(|it| it.message == Some(message))
+    }
+
+    /// Keeps the identifier of a delivery at QoS 2 in use, although its message is not resent.
+    pub(super) fn reserve(&mut self, id: u16, awaits: Awaits, message: Option<MessageId>) {
+        self.insert(InFlight {
+            id,
+            awaits,
+            tag: 0,
+            message,
+        });
     }
 
     #[inline]
@@ -116,7 +147,8 @@ impl SendWindow {
                 .last_free_id
                 .wrapping_add(1)
                 .max(*FREE_PACKET_IDS.start());
-            if self.position(self.last_free_id).is_err() {
+            if self.position(self.last_free_id).is_err() && !self.is_interrupted(self.last_free_id)
+            {
                 return self.last_free_id;
             }
         }

@@ -3,8 +3,8 @@
 use warren_cluster_core::rows::{Precondition, Transaction};
 
 use super::{Answer, Next, Operation, Stage, Step};
-use crate::definitions::mqtt::{MQTT_SINCE, StoreName};
-use crate::definitions::{ExchangeKey, Store, changes};
+use crate::definitions::mqtt::{MARKER, MQTT_SINCE, StoreName};
+use crate::definitions::{ExchangeKey, QueueRow, Store, changes};
 use crate::exception::{Exception, resource};
 use crate::topology::Queue;
 
@@ -36,8 +36,12 @@ impl Step<'_, '_> {
         &self,
         name: &[u8],
         store: Store,
+        row: &QueueRow,
     ) -> Result<Option<Precondition>, Exception> {
-        if store != Store::Replicated || !self.context.topology.is_shared_subscription(name) {
+        if store != Store::Replicated
+            || row.arguments.get(MARKER).is_none()
+            || !self.context.topology.is_shared_subscription(name)
+        {
             return Ok(None);
         }
         self.vhost()?.require_exchange(name)?;

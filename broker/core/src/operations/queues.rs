@@ -169,7 +169,7 @@ impl Step<'_, '_> {
         }
         transaction
             .preconditions
-            .extend(self.shared_subscription(&name, store)?);
+            .extend(self.shared_subscription(&name, store, row)?);
         if is_found_by_name {
             self.work.transact_here(transaction, self.token);
         } else {

@@ -124,7 +124,8 @@ impl<'a> Removal<'a> {
             name,
         };
         let absent = queue.is_none().then(|| Precondition::Absent(key.encode()));
-        (queue.filter(|it| it.is_kept()), absent)
+        let queue = queue.filter(|it| it.is_kept() && it.is_declared_by_mqtt());
+        (queue, absent)
     }
 
     /// Deletes a binding, and its source if that is an auto-delete exchange without other bindings.

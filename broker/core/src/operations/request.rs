@@ -68,7 +68,7 @@ pub enum Operation {
 
 impl Operation {
     /// The audit record for this operation and its result. `None` for an operation that only reads.
-    pub(super) fn ended(&self, vhost: &Arc<str>, result: Result<u64, Exception>) -> Option<Ended> {
+    pub(crate) fn ended(&self, vhost: &Arc<str>, result: Result<u64, Exception>) -> Option<Ended> {
         let (action, name, source) = match self {
             Self::DeclareQueue(it) if !it.passive => (("queue", "create"), &it.name, None),
             Self::DeleteQueue { name, .. } => (("queue", "delete"), name, None),

@@ -89,8 +89,8 @@ const CHUNK_BYTES: usize = 32 * 1024;
 
 const _: () = assert!(CHUNK_BYTES + BLOCK_IDS as usize * ENCODED_BYTES < 64 * 1024);
 
-/// The size from which a chunk of store entries ends. One more session can add 43 KiB.
-const ENTRIES_BYTES: usize = 16 * 1024;
+/// The size from which a chunk of store entries ends. One more session can add 58 KiB.
+const ENTRIES_BYTES: usize = 4 * 1024;
 
 /// The progress of the checkpoint that is being written or read.
 #[derive(Debug, Default)]

@@ -11,7 +11,7 @@ impl Topology {
         self.mqtt_limits = limits;
     }
 
-    /// Whether the queue and the exchange of this name belong to a shared subscription.
+    /// Whether the queue and the exchange of this name can belong to a shared subscription.
     pub(crate) fn is_shared_subscription(&self, name: &[u8]) -> bool {
         name.starts_with(mqtt::SHARED_PREFIX) && self.cluster_version() >= MQTT_SINCE
     }
@@ -23,6 +23,9 @@ impl Topology {
         }
         let store = queue.mqtt_store();
         options.mqtt_store = store.map(|it| StoreOptions::new(it, &self.mqtt_limits));
+        if !queue.is_declared_by_mqtt() {
+            return;
+        }
         let is_session = mqtt::client_of(&queue.name).is_some();
         if is_session {
             // MQTT requires that unacknowledged messages are resent in their original order,
@@ -54,6 +57,10 @@ impl Vhost {
 }
 
 impl Queue {
+    pub(crate) fn is_declared_by_mqtt(&self) -> bool {
+        self.row.arguments.get(mqtt::MARKER).is_some()
+    }
+
     /// The store that this queue is, if it is an internal queue with MQTT state.
     #[must_use]
     pub fn mqtt_store(&self) -> Option<StoreName> {

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use crate::connection_limit::ConnectionLimit;
 
 /// The close reasons that the node sends to clients.
-pub(super) const STOP_TEXT: &str = "broker forced connection closure with reason 'shutdown'";
+pub(super) const STOP_TEXT: &str = warren_broker_core::endpoint::event::STOP_TEXT;
 pub(super) const DRAIN_TEXT: &str = "Node was put into maintenance mode";
 
 /// A new node accepts no clients until [`super::Broker::begin_serving`].

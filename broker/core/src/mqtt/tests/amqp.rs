@@ -1,6 +1,9 @@
 //! Messages between MQTT and AMQP 0-9-1.
 
-use warren_protocol::{ContentHeader, FieldTable, FieldValue, Method, Properties as Amqp, frame};
+use warren_protocol::methods::QueueDeclare;
+use warren_protocol::{
+    ContentHeader, FieldTable, FieldValue, Method, Properties as Amqp, Table, frame,
+};
 
 use super::rig::*;
 use crate::session::tests::discards::consume;
@@ -144,4 +147,67 @@ fn routing_key_that_is_no_topic_name_never_reaches_an_mqtt_client() {
         discards(&mut rig.world, client),
         [(Discard::NotSubscribed, 4)]
     );
+}
+
+#[test]
+fn message_that_is_routed_by_cc_or_by_another_exchange_is_delivered() {
+    let mut rig = Rig::new();
+    let client = rig.subscriber(persistent("c"), "t", 1);
+    let member = rig.subscriber(clean(V5, "m"), "$share/g/t", 1);
+    rig.world.bind("amq.fanout", "mqtt-subscription-cqos1", "");
+    let publisher = rig.world.connect();
+    for (exchange, header) in [
+        ("amq.topic", "CC"),
+        ("amq.topic", "BCC"),
+        ("amq.fanout", "other"),
+    ] {
+        let headers = FieldTable::new().with(header, vec![FieldValue::LongStr(b"t".to_vec())]);
+        let properties = Amqp::EMPTY.edit().headers_from(&headers).finish();
+        let frames = publish_frames(1, exchange, header, Amqp::from_raw(&properties), b"x");
+        rig.world.bytes(publisher, &frames);
+    }
+    rig.expect(client, &["CC=x", "BCC=x", "other=x"]);
+    rig.expect(member, &["CC=x", "BCC=x"]);
+}
+
+#[test]
+fn interrupted_delivery_is_resent_after_a_later_message_has_overtaken_it() {
+    let mut rig = Rig::new();
+    let amqp = rig.world.connect();
+    let arguments = FieldTable::new().with("x-max-priority", 5).to_bytes();
+    let declare = QueueDeclare {
+        queue: short("mqtt-subscription-cqos1"),
+        passive: false,
+        durable: true,
+        exclusive: false,
+        auto_delete: false,
+        nowait: false,
+        arguments: Table::from_raw(&arguments),
+    };
+    rig.world.send(amqp, 1, declare);
+    let client = rig.open(persistent("c"));
+    rig.subscribe(client, "t", 2);
+    rig.inject(&[message("t", "first", 2)]);
+    rig.expect(client, &["CONNACK present", "SUBACK [2]", "t=first q2 #1"]);
+    rig.world.disconnect(client);
+    let urgent = Amqp::EMPTY.edit().priority(5).finish();
+    let frames = publish_frames(1, "amq.topic", "t", Amqp::from_raw(&urgent), b"urgent");
+    rig.world.bytes(amqp, &frames);
+    let client = rig.open(persistent("c"));
+    rig.expect(
+        client,
+        &["CONNACK present", "t=urgent", "t=first q2 #1 dup"],
+    );
+}
+
+#[test]
+fn group_does_not_take_the_messages_of_another_queue_with_its_name() {
+    let (mut rig, name) = (Rig::new(), "mqtt-share-g/t");
+    rig.world.queue(name, 1);
+    let publisher = rig.world.connect();
+    rig.world.publish(publisher, 1, name, "x");
+    let client = rig.connect(clean(V5, "c"));
+    rig.subscribe(client, "$share/g/t", 1);
+    rig.expect(client, &["SUBACK [83]", "DISCONNECT 0x83", "closed"]);
+    assert_eq!(levels(&rig.world, name).ready, 1);
 }

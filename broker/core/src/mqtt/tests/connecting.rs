@@ -4,6 +4,7 @@ use warren_protocol::{FieldTable, mqtt};
 
 use super::rig::*;
 use crate::definitions::{ParameterKey, ParameterRow};
+use crate::endpoint::event::STOP_TEXT;
 use crate::mqtt::MqttSession;
 
 #[test]
@@ -175,4 +176,12 @@ fn idle_session_is_small_and_frees_its_buffers() {
         "{}",
         size_of::<MqttSession>()
     );
+}
+
+#[test]
+fn shutdown_has_its_own_reason_code() {
+    let mut rig = Rig::new();
+    let (client, text) = (rig.connect(clean(V5, "c")), STOP_TEXT.into());
+    rig.world.event(client, Event::Close { text });
+    rig.expect(client, &["DISCONNECT 0x8b", "closed"]);
 }

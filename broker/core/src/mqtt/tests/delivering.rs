@@ -137,3 +137,27 @@ fn error_code_from_the_subscriber_rejects_the_message() {
     let client = rig.open(persistent("c"));
     rig.expect(client, &["CONNACK present"]);
 }
+
+#[test]
+fn held_message_expires_only_if_its_queue_agrees() {
+    thread_local!(static MILLIS: Cell<u64> = const { Cell::new(0) });
+    for (waited, expired) in [(3000, Some((Discard::Expired, 1))), (0, None)] {
+        MILLIS.set(1000);
+        let mut rig = Rig::new();
+        rig.options.prefetch = 1;
+        rig.world.endpoint_options().clock = || MILLIS.get();
+        let client = rig.subscriber(clean(V311, "c"), "t", 1);
+        let expiring = Publish {
+            properties: properties(&[Property::MessageExpiry(1)]),
+            ..message("t", "b", 1)
+        };
+        rig.inject(&[message("t", "a", 1), expiring]);
+        rig.expect(client, &["t=a q1 #1"]);
+        MILLIS.set(4000);
+        rig.world.wait_ms(waited);
+        rig.puback(client, 1);
+        let delivery = expired.is_none().then_some("t=b q1 #2 dup");
+        rig.expect(client, delivery.as_slice());
+        assert_eq!(discards(&mut rig.world, client), expired.as_slice());
+    }
+}

@@ -162,3 +162,28 @@ fn too_many_unreleased_publishes_close_the_connection() {
         ["DISCONNECT 0x93", "closed"]
     );
 }
+
+#[test]
+fn identifier_of_a_delivery_that_expires_at_the_takeover_is_released() {
+    let mut rig = Rig::new();
+    rig.subscriber(persistent("c"), "t", 2);
+    let properties = properties(&[Property::MessageExpiry(1)]);
+    rig.inject(&[Publish {
+        properties,
+        ..message("t", "a", 2)
+    }]);
+    rig.world.wait_ms(2000);
+    let client = rig.open(persistent("c"));
+    rig.world.wait_ms(1000);
+    rig.expect(client, &["CONNACK present", "PUBREL #1"]);
+}
+
+#[test]
+fn delivery_that_has_begun_is_resent_after_unsubscribe() {
+    let mut rig = Rig::new();
+    let client = rig.subscriber(persistent("c"), "t", 2);
+    rig.inject(&[message("t", "x", 2)]);
+    rig.unsubscribe(client, &["t"]);
+    let client = rig.open(persistent("c"));
+    rig.expect(client, &["CONNACK present", "t=x q2 #1 dup"]);
+}

@@ -2,6 +2,8 @@
 
 use super::rig::*;
 use crate::definitions::{TopicPermissionKey, TopicPermissionRow};
+use crate::dispatch::work::Item;
+use crate::session::tests::world::publish_frames;
 
 /// A node whose user `device` has the permissions that RabbitMQ needs, for its own topics.
 fn rig() -> Rig {
@@ -110,4 +112,52 @@ fn subscriber_is_disconnected_only_if_a_change_removes_its_permission() {
     rig.expect(client, &["d1/t=x"]);
     allow_topics(&mut rig, "^d2");
     rig.expect(client, &["DISCONNECT 0x87", "closed"]);
+}
+
+#[test]
+fn denied_subscription_and_clean_start_are_reported_to_the_audit_log() {
+    let mut rig = rig();
+    rig.subscriber(persistent("server"), "t", 1);
+    let client = rig.connect(as_user("device", clean(V5, "d1")));
+    rig.world.hold = true;
+    rig.subscribe(client, "#", 1);
+    rig.open(as_user("device", clean(V5, "server")));
+    let denials = rig.world.waiting.iter().filter_map(|it| match &it.1 {
+        Item::Ended(ended) if ended.result.is_err() => Some(ended.action),
+        _ => None,
+    });
+    assert_eq!(
+        Vec::from_iter(denials),
+        [("binding", "create"), ("queue", "delete")]
+    );
+}
+
+#[test]
+fn message_from_another_exchange_needs_the_permission_for_its_topic() {
+    let mut rig = rig();
+    let client = rig.subscriber(as_user("device", persistent("d1")), "d1/t", 1);
+    rig.world.bind("amq.fanout", "mqtt-subscription-d1qos1", "");
+    let (publisher, empty) = (rig.world.connect(), warren_protocol::Properties::EMPTY);
+    for key in ["secret", "d1.other"] {
+        let frames = publish_frames(1, "amq.fanout", key, empty, b"x");
+        rig.world.bytes(publisher, &frames);
+    }
+    rig.expect(client, &["d1/other=x"]);
+}
+
+#[test]
+fn will_is_cancelled_if_its_permission_is_removed() {
+    let mut rig = rig();
+    let watcher = rig.subscriber(clean(V5, "w"), "#", 0);
+    let will = Some(Will {
+        topic: "d1/state",
+        ..Will::default()
+    });
+    let client = rig.connect(Connect {
+        will,
+        ..as_user("device", clean(V5, "d1"))
+    });
+    allow_topics(&mut rig, "^d2");
+    rig.expect(client, &["DISCONNECT 0x87", "closed"]);
+    rig.expect(watcher, &[]);
 }

@@ -128,3 +128,21 @@ fn alarm_pauses_a_publisher_and_its_keep_alive() {
         assert_eq!(session.client.buffered.content_bytes, 0);
     }
 }
+
+#[test]
+fn stored_properties_beyond_one_frame_count_towards_the_message_size() {
+    let (mut rig, value) = (Rig::new(), "v".repeat(40_000));
+    rig.world.endpoint_options().max_message_size = 4;
+    let client = rig.connect(clean(V5, "c"));
+    let list = [Property::User("a", &value), Property::User("b", &value)];
+    for properties in [properties(&list[..1]), properties(&list)] {
+        rig.publish(
+            client,
+            Publish {
+                properties,
+                ..message("t", "full", 1)
+            },
+        );
+    }
+    rig.expect(client, &["PUBACK #1 0x10", "DISCONNECT 0x95", "closed"]);
+}

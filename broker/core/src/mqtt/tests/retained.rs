@@ -1,6 +1,7 @@
 //! Retained messages: wildcards, options, paging and their order with live messages.
 
 use super::rig::*;
+use crate::definitions::mqtt::MqttLimits;
 
 #[test]
 fn new_subscription_gets_the_newest_value_of_each_matching_topic() {
@@ -95,4 +96,52 @@ fn unsubscribe_stops_the_retained_messages_of_its_filter() {
             "live=y",
         ],
     );
+}
+
+#[test]
+fn unacknowledged_retained_messages_are_resent_with_their_identifiers() {
+    let mut rig = Rig::new();
+    rig.inject(&[("a", 1), ("b", 1), ("c", 2)].map(|it| retained(it.0, "x", it.1)));
+    let client = rig.connect(persistent("c"));
+    rig.subscribe(client, "+", 2);
+    rig.puback(client, 61441);
+    let client = rig.open(persistent("c"));
+    rig.expect(
+        client,
+        &[
+            "CONNACK present",
+            "b=x q1 #61442 dup retain",
+            "c=x q2 #61443 dup retain",
+        ],
+    );
+    rig.puback(client, 61442);
+    rig.send(client, Packet::PubRec(Ack::success(61443)));
+    let client = rig.open(persistent("c"));
+    rig.expect(client, &["CONNACK present", "PUBREL #61443"]);
+}
+
+#[test]
+fn identifier_of_a_deleted_retained_message_is_released() {
+    let mut rig = Rig::new();
+    rig.inject(&[retained("t", "x", 2)]);
+    let client = rig.connect(persistent("c"));
+    rig.subscribe(client, "t", 2);
+    rig.inject(&[retained("t", "", 0)]);
+    rig.expect(client, &["SUBACK [2]", "t=x q2 #61441 retain", "t="]);
+    let client = rig.open(persistent("c"));
+    rig.expect(client, &["CONNACK present", "PUBREL #61441"]);
+}
+
+#[test]
+fn publish_above_the_quota_is_counted_once() {
+    for (level, reason) in [(0, Discard::PublishFailed), (1, Discard::RetainedLimit)] {
+        let mut rig = Rig::new();
+        rig.world.topology.set_mqtt_limits(MqttLimits {
+            retained_bytes: 1,
+            ..MqttLimits::default()
+        });
+        let client = rig.connect(clean(V5, "c"));
+        rig.publish(client, retained("t", "large", level));
+        assert_eq!(discards(&mut rig.world, client), [(reason, 1)]);
+    }
 }

@@ -193,3 +193,37 @@ fn group_keeps_messages_until_its_last_member_leaves() {
     assert_eq!(rig.queues_and_bindings(), (1, 0));
     assert_eq!(discards(&mut rig.world, resumed), []);
 }
+
+#[test]
+fn subscription_that_commits_after_a_takeover_applies_to_the_new_connection() {
+    let mut rig = Rig::new();
+    let old = rig.subscriber(persistent("c"), "t", 1);
+    rig.world.hold = true;
+    rig.subscribe(old, "late", 0);
+    rig.world.hold = false;
+    let new = rig.open(persistent("c"));
+    rig.world.release();
+    rig.inject(&[message("late", "x", 1)]);
+    rig.expect(new, &["CONNACK present", "late=x"]);
+}
+
+#[test]
+fn close_during_subscribe_leaves_nothing_after_the_session_has_expired() {
+    for has_queue in [false, true] {
+        let mut rig = Rig::new();
+        let client = rig.connect(persistent("c"));
+        if has_queue {
+            rig.subscribe(client, "t", 1);
+        }
+        rig.world.hold = true;
+        rig.subscribe(client, "$share/g/t", 1);
+        rig.world.disconnect(client);
+        rig.world.release();
+        assert_eq!(rig.queues_and_bindings().0, 1);
+        rig.world.wait_ms(61_000);
+        // A remaining queue would make the session present.
+        rig.connect(persistent("c"));
+        let vhost = rig.world.topology.vhost("/").expect("the vhost");
+        assert!(vhost.exchange(b"mqtt-share-g/t").is_none());
+    }
+}

@@ -1,9 +1,25 @@
 //! Tests the placement of MQTT's queues, and the lifetime of shared subscriptions.
 
 use super::*;
-use crate::definitions::mqtt::{MQTT_SINCE, MqttLimits, StoreName};
+use crate::definitions::mqtt::{MARKER, MQTT_SINCE, MqttLimits, StoreName};
 
 const SHARE: &str = "mqtt-share-group/a";
+
+fn marked(name: &str) -> Operation {
+    let mut declare = queue(name, true, false);
+    if let Operation::DeclareQueue(it) = &mut declare {
+        it.arguments = FieldTable::new().with(MARKER, true);
+    }
+    declare
+}
+
+fn members() -> Operation {
+    let mut declare = exchange(SHARE, "fanout", true);
+    if let Operation::DeclareExchange(it) = &mut declare {
+        it.internal = true;
+    }
+    declare
+}
 
 fn upgraded() -> World {
     let mut world = World::new();
@@ -20,10 +36,7 @@ fn stores_wait_for_the_upgrade_and_share_their_shards_with_their_sessions() {
     let mut world = upgraded();
     for id in ["a", "b", "c", "d", "e"] {
         assert_eq!(world.run(1, Operation::DeclareMqttStores), Ok(Answer::Done));
-        let name = declared(world.run(
-            1,
-            queue(&format!("mqtt-subscription-{id}qos1"), true, false),
-        ));
+        let name = declared(world.run(1, marked(&format!("mqtt-subscription-{id}qos1"))));
         let vhost = world.topology.vhost("/").expect("exists");
         let queue = vhost.queue(name.as_bytes()).expect("is declared");
         let store = vhost.mqtt_store(StoreName::of_client(id.as_bytes()));
@@ -37,19 +50,15 @@ fn stores_wait_for_the_upgrade_and_share_their_shards_with_their_sessions() {
 #[test]
 fn shared_queue_is_deleted_with_the_queue_of_its_last_member() {
     let mut world = upgraded();
-    assert_eq!(refused(world.run(1, queue(SHARE, true, false))).0, 404);
-    let mut members = exchange(SHARE, "fanout", true);
-    if let Operation::DeclareExchange(it) = &mut members {
-        it.internal = true;
-    }
-    assert_eq!(world.run(1, members), Ok(Answer::Done));
+    assert_eq!(refused(world.run(1, marked(SHARE))).0, 404);
+    assert_eq!(world.run(1, members()), Ok(Answer::Done));
     let sessions = [("q1", false), ("q2", true)];
     for (name, is_clean) in sessions {
         declared(world.run(1, queue(name, true, is_clean)));
         let join = Operation::Bind(bind(SHARE, name, DestinationKind::Queue));
         assert_eq!(world.run(1, join), Ok(Answer::Done));
     }
-    declared(world.run(1, queue(SHARE, true, false)));
+    declared(world.run(1, marked(SHARE)));
     let remaining = sessions.map(|(name, _)| {
         let delete = Operation::DeleteQueue {
             name: name.into(),
@@ -60,4 +69,22 @@ fn shared_queue_is_deleted_with_the_queue_of_its_last_member() {
         world.topology.queues().count()
     });
     assert_eq!(remaining, [2, 0]);
+}
+
+#[test]
+fn queues_that_only_have_the_names_of_mqtt_are_neither_limited_nor_deleted() {
+    let mut world = upgraded();
+    for name in [SHARE, "mqtt-subscription-aqos1"] {
+        declared(world.run(1, queue(name, true, false)));
+    }
+    let delete = Operation::DeleteExchange {
+        name: SHARE.into(),
+        if_unused: false,
+    };
+    for operation in [members(), delete] {
+        assert_eq!(world.run(1, operation), Ok(Answer::Done));
+    }
+    let topology = &world.topology;
+    let limits = topology.queues().map(|it| topology.options(it).max_length);
+    assert_eq!(Vec::from_iter(limits), [None, None]);
 }

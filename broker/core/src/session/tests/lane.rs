@@ -100,7 +100,9 @@ impl Replica {
         });
         match (&mut input.request, reply) {
             (MqttRequest::Connect(request), Some(MqttReply::Ticket(it))) => request.ticket = *it,
-            (_, Some(MqttReply::Connected(_))) => input.request = MqttRequest::Watch,
+            (MqttRequest::Connect(_), Some(MqttReply::Connected(_))) => {
+                input.request = MqttRequest::Watch;
+            }
             _ => return,
         }
         self.input(now, Input::Mqtt(input), effects);

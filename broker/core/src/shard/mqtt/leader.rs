@@ -250,6 +250,14 @@ impl Shard {
                 return self.check_flush(awaited, input, context);
             }
             MqttRequest::Watch => Some(MqttReply::Ended(EndReason::Lost)),
+            MqttRequest::Describe => {
+                let state = self
+                    .mqtt
+                    .owners
+                    .get(&owner)
+                    .and_then(|it| self.connected(*it));
+                Some(state.unwrap_or(MqttReply::Ended(EndReason::Lost)))
+            }
             MqttRequest::Connect(request) if !is_owner => {
                 self.screen_connect(input.store, request, context)
             }

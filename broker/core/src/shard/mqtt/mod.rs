@@ -34,14 +34,14 @@ use crate::ids::QueueId;
 use crate::message::native::MqttPart;
 use crate::message::{self, MessageParts};
 
-pub use super::queue::store::Owner;
+pub use super::queue::store::{Owner, RetainedDelivery};
 pub(crate) use command::encode_publish;
 pub(super) use index::MqttIndex;
 pub use leader::LOST_MILLIS;
 pub(super) use leader::MqttLeader;
 pub use request::{
     ConnectRequest, Connected, EndReason, INCOMING_MAX, MqttInput, MqttReply, MqttRequest,
-    OUTGOING_MAX, PacketStep, SessionRecord, Will,
+    OUTGOING_MAX, PacketStep, RETAINED_MAX, SessionRecord, Will,
 };
 
 /// A store and the id of one of its messages.

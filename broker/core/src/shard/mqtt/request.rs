@@ -2,15 +2,17 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::Owner;
+use super::{Owner, RetainedDelivery};
 use crate::ids::{MessageId, QueueId, Token};
 use crate::message::{MessageParts, native};
 
 /// The maximum number of a session's QoS 2 publishes that wait for PUBREL. Connections enforce this
-/// limit and the next one, so that a session fits into a chunk of a checkpoint.
+/// limit and the next two, so that a session fits into a chunk of a checkpoint.
 pub const INCOMING_MAX: usize = 16_384;
 /// The maximum number of a session's incomplete QoS 2 deliveries.
 pub const OUTGOING_MAX: usize = 1024;
+/// The maximum number of a session's unacknowledged retained messages.
+pub const RETAINED_MAX: usize = 60;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MqttInput {
@@ -27,8 +29,14 @@ pub enum MqttRequest {
     Connect(ConnectRequest),
     /// Shows that the connection still exists. Answered only by [`MqttReply::Ended`].
     Watch,
-    /// Gives the session its queue, which is then deleted when the session ends.
-    Adopt(QueueId),
+    /// Reads the session's current state. Answered by [`MqttReply::Connected`].
+    Describe,
+    /// Gives the session its queue, which is then deleted when the session ends. A former owner
+    /// may send this too, so that the queue that it has declared is not left behind.
+    Adopt {
+        queue: QueueId,
+        client_id: Bytes,
+    },
     Update(Vec<PacketStep>),
     /// Waits until the store has forwarded all messages of the client with this hash.
     Flush {
@@ -64,16 +72,18 @@ pub struct Will {
     pub message: Bytes,
 }
 
-/// A step in the QoS 2 exchange with this packet id.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+/// A step in the exchange with this packet id. At QoS 1, only retained messages have steps.
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub enum PacketStep {
     /// The client has sent PUBREL for its publish.
     Released(u16),
-    /// The server is about to send this message of the session's queue, or a retained message.
+    /// The server is about to send this message of the session's queue, or one of another queue.
     Sending(u16, Option<MessageId>),
+    /// The server is about to send a retained message.
+    SendingRetained(RetainedDelivery),
     /// The client has sent PUBREC, so the message is removed from the queue.
     Received(u16),
-    /// The client has sent PUBCOMP.
+    /// The client has sent PUBCOMP or PUBACK.
     Completed(u16),
 }
 
@@ -111,6 +121,8 @@ pub struct Connected {
     pub incoming: Vec<u16>,
     /// The incomplete QoS 2 deliveries, oldest first. One without a message continues with PUBREL.
     pub outgoing: Vec<(u16, Option<MessageId>)>,
+    /// The retained messages to resend, oldest first.
+    pub retained: Vec<RetainedDelivery>,
     /// Messages of an earlier connection, such as its will, are still being forwarded.
     pub has_forwarded: bool,
 }

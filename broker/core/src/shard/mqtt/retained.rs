@@ -7,6 +7,7 @@ use warren_cluster_core::broken;
 use warren_cluster_core::ids::Time;
 use warren_cluster_core::machine::Context;
 use warren_cluster_core::read::Reader;
+use warren_protocol::Properties;
 
 use super::Logged;
 use crate::definitions::mqtt::StoreOptions;
@@ -26,6 +27,11 @@ fn retained(message: &[u8]) -> Option<(&[u8], u64)> {
     let parts = MessageParts::decode(message)?;
     let part = MqttPart::decode(parts.native).filter(|it| it.retain)?;
     Some((part.topic, parts.body.len() as u64))
+}
+
+fn has_qos_0(message: &[u8]) -> bool {
+    let parts = MessageParts::decode(message).unwrap_or_default();
+    Properties::from_raw(parts.properties).delivery_mode() == Some(1)
 }
 
 /// Whether the message would take a store beyond its quota. A store that is already beyond it still
@@ -60,7 +66,10 @@ impl Shard {
         };
         let queue = queues.iter().next().and_then(|it| self.open_queue(it));
         let is_refused = queue.is_some_and(|it| exceeds_quota(it, message));
-        self.counters.totals.discards[Discard::RetainedLimit] += u64::from(is_refused);
+        // The connection counts every refused publish at QoS 0, because it cannot tell the cause.
+        if is_refused && !has_qos_0(message) {
+            self.counters.totals.discards[Discard::RetainedLimit] += 1;
+        }
         is_refused
     }
 

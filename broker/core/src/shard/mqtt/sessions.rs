@@ -1,7 +1,8 @@
 //! Applies the commands that change MQTT sessions.
 //!
 //! Invariants:
-//! - Only a session's owner changes it or consumes from its queue (rule 18).
+//! - Only a session's owner changes it or consumes from its queue (rule 18). A former owner can
+//!   only add a missing queue.
 //! - The command that removes a will from its session also forwards or deletes it (rule 19).
 //! - One command records a QoS 2 publish's packet id and begins to forward it (rule 20).
 //! - A session and its queue end in the same command.
@@ -107,11 +108,9 @@ impl Shard {
             MqttRequest::Connect(request) => {
                 return self.connect((input.store, input.owner), request, applying, context);
             }
-            MqttRequest::Adopt(queue) if self.session(address?)?.queue != Some(*queue) => {
-                let queue = self.adoptable(Some(*queue))?;
-                let mut taken = self.take_session(address?, context)?;
-                taken.session.queue = Some(queue);
-                self.put_session(taken, context);
+            MqttRequest::Adopt { queue, client_id } => {
+                self.adopt_queue((input.store, &client_id[..]), *queue, context);
+                return (self.session(address?)?.queue == Some(*queue)).then_some(MqttReply::Done);
             }
             MqttRequest::Update(steps) => self.update(address?, steps, context)?,
             MqttRequest::Disconnect {
@@ -137,6 +136,25 @@ impl Shard {
             _ => {}
         }
         Some(MqttReply::Done)
+    }
+
+    /// Gives a new queue to the client's session, or closes it if that session has ended.
+    fn adopt_queue(
+        &mut self,
+        (store, client_id): (QueueId, &[u8]),
+        queue: QueueId,
+        context: &mut Context<'_, Effect>,
+    ) {
+        if self.adoptable(Some(queue)).is_none() {
+            return;
+        }
+        let address = self.address_of(store, client_id);
+        if let Some(mut taken) = address.and_then(|it| self.take_session(it, context)) {
+            taken.session.queue = taken.session.queue.or(Some(queue));
+            self.put_session(taken, context);
+        } else {
+            self.close(queue, true, MessageId(0), context);
+        }
     }
 
     fn connect(
@@ -203,7 +221,7 @@ impl Shard {
         Some(taken.session)
     }
 
-    fn connected(&self, address: Address) -> Option<MqttReply> {
+    pub(super) fn connected(&self, address: Address) -> Option<MqttReply> {
         let entry = self.entry(address)?;
         let session = entry.session.as_ref()?;
         let queue = session.queue.and_then(|it| self.open_queue(it));
@@ -216,6 +234,7 @@ impl Shard {
             queue: session.queue,
             incoming: session.incoming.iter().copied().collect(),
             outgoing: outgoing.iter().map(|it| (*it.0, queued(*it.1))).collect(),
+            retained: session.retained.clone(),
             has_forwarded: self.mqtt.is_forwarding(publisher, u64::MAX),
         }))
     }
@@ -235,12 +254,25 @@ impl Shard {
                 PacketStep::Sending(id, message) => {
                     session.outgoing.insert(id, message.map_or(0, |it| it.0));
                 }
-                PacketStep::Received(id) => received.extend(session.outgoing.get(&id)),
-                PacketStep::Completed(id) => _ = session.outgoing.remove(&id),
+                PacketStep::SendingRetained(ref delivery) => {
+                    session.remove_retained(delivery.id);
+                    session.retained.push(delivery.clone());
+                }
+                PacketStep::Received(id) => {
+                    received.extend(session.outgoing.get(&id));
+                    if session.remove_retained(id) {
+                        session.outgoing.insert(id, 0);
+                    }
+                }
+                PacketStep::Completed(id) => {
+                    session.remove_retained(id);
+                    session.outgoing.remove(&id);
+                }
             }
         }
+        session.retained.shrink_to_fit();
         if let Some(queue) = session.queue {
-            // Only its acknowledgement can remove a message that has a priority from before 0.4.0.
+            // Only its acknowledgement can remove a message that has a priority.
             let messages = &self.open_queue(queue)?.messages;
             received.retain(|id| messages.get(*id).is_some_and(|it| it.band == 0));
             self.settle(queue, received.into_iter().map(|id| (id, id)), context);

@@ -9,7 +9,7 @@ use warren_cluster_core::send_buffer::SendBuffer;
 
 use super::{
     ConnectRequest, Connected, EndReason, MqttInput, MqttReply, MqttRequest, Owner, PacketStep,
-    Will,
+    RetainedDelivery, Will,
 };
 use crate::ids::{MessageId, QueueId, Token};
 use crate::shard::wire::{flag, put_count, put_name as put_bytes};
@@ -21,11 +21,13 @@ const UPDATE: u8 = 4;
 const FLUSH: u8 = 5;
 const READ_RETAINED: u8 = 6;
 const DISCONNECT: u8 = 7;
+const DESCRIBE: u8 = 8;
 
 const RELEASED: u8 = 1;
 const SENDING: u8 = 2;
 const RECEIVED: u8 = 3;
 const COMPLETED: u8 = 4;
+const SENDING_RETAINED: u8 = 5;
 
 const TICKET: u8 = 1;
 const CONNECTED: u8 = 2;
@@ -52,14 +54,16 @@ pub(in crate::shard) fn put_input(input: &MqttInput, out: &mut impl BufMut) {
             }
         }
         MqttRequest::Watch => out.put_u8(WATCH),
-        MqttRequest::Adopt(queue) => {
+        MqttRequest::Describe => out.put_u8(DESCRIBE),
+        MqttRequest::Adopt { queue, client_id } => {
             out.put_u8(ADOPT);
             out.put_u64_le(queue.0);
+            put_bytes(client_id, out);
         }
         MqttRequest::Update(steps) => {
             out.put_u8(UPDATE);
             put_count(steps.len(), out);
-            steps.iter().for_each(|step| put_step(*step, out));
+            steps.iter().for_each(|step| put_step(step, out));
         }
         MqttRequest::Flush { publisher } => {
             out.put_u8(FLUSH);
@@ -80,8 +84,12 @@ pub(in crate::shard) fn put_input(input: &MqttInput, out: &mut impl BufMut) {
     }
 }
 
-fn put_step(step: PacketStep, out: &mut impl BufMut) {
-    let (tag, id) = match step {
+fn put_step(step: &PacketStep, out: &mut impl BufMut) {
+    let (tag, id) = match *step {
+        PacketStep::SendingRetained(ref delivery) => {
+            out.put_u8(SENDING_RETAINED);
+            return delivery.encode(out);
+        }
         PacketStep::Released(id) => (RELEASED, id),
         PacketStep::Sending(id, _) => (SENDING, id),
         PacketStep::Received(id) => (RECEIVED, id),
@@ -117,7 +125,11 @@ pub(in crate::shard) fn read_input(
                 },
             }),
             WATCH => MqttRequest::Watch,
-            ADOPT => MqttRequest::Adopt(QueueId(reader.u64()?)),
+            DESCRIBE => MqttRequest::Describe,
+            ADOPT => MqttRequest::Adopt {
+                queue: QueueId(reader.u64()?),
+                client_id: keep(bytes(reader)?),
+            },
             UPDATE => MqttRequest::Update(list(reader, step)?),
             FLUSH => MqttRequest::Flush {
                 publisher: reader.u64()?,
@@ -136,11 +148,12 @@ pub(in crate::shard) fn read_input(
 }
 
 fn step(reader: &mut Reader<'_>) -> Result<PacketStep, Malformed> {
-    Ok(match (reader.u8()?, reader.u16()?) {
-        (RELEASED, id) => PacketStep::Released(id),
-        (SENDING, id) => PacketStep::Sending(id, optional_id(reader)?.map(MessageId)),
-        (RECEIVED, id) => PacketStep::Received(id),
-        (COMPLETED, id) => PacketStep::Completed(id),
+    Ok(match reader.u8()? {
+        RELEASED => PacketStep::Released(reader.u16()?),
+        SENDING => PacketStep::Sending(reader.u16()?, optional_id(reader)?.map(MessageId)),
+        SENDING_RETAINED => PacketStep::SendingRetained(RetainedDelivery::decode(reader)?),
+        RECEIVED => PacketStep::Received(reader.u16()?),
+        COMPLETED => PacketStep::Completed(reader.u16()?),
         _ => return Err(reader.malformed("unknown QoS 2 step")),
     })
 }
@@ -162,6 +175,8 @@ pub(in crate::shard) fn put_reply(reply: &MqttReply, buffer: &mut SendBuffer) {
                 out.put_u16_le(*id);
                 out.put_u64_le(message.map_or(0, |it| it.0));
             }
+            put_count(it.retained.len(), out);
+            it.retained.iter().for_each(|delivery| delivery.encode(out));
         }
         MqttReply::Done => out.put_u8(DONE),
         MqttReply::Ended(EndReason::TakenOver) => out.put_u8(TAKEN_OVER),
@@ -194,6 +209,7 @@ pub(in crate::shard) fn read_reply(reader: &mut Reader<'_>) -> Result<MqttReply,
             outgoing: list(reader, |it| {
                 Ok((it.u16()?, optional_id(it)?.map(MessageId)))
             })?,
+            retained: list(reader, RetainedDelivery::decode)?,
         }),
         DONE => MqttReply::Done,
         TAKEN_OVER => MqttReply::Ended(EndReason::TakenOver),

@@ -45,6 +45,35 @@ impl Owner {
     }
 }
 
+/// A retained message that the subscriber has not acknowledged. It is in no queue of the session,
+/// so the next connection reads its topic again.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct RetainedDelivery {
+    pub id: u16,
+    /// The delivery has QoS 2, and not QoS 1.
+    pub is_exactly_once: bool,
+    /// The topic, which has at most 255 bytes.
+    pub topic: Box<[u8]>,
+}
+
+impl RetainedDelivery {
+    pub(crate) fn encode(&self, out: &mut impl BufMut) {
+        out.put_u16_le(self.id);
+        out.put_u8(u8::from(self.is_exactly_once));
+        out.put_u8(self.topic.len() as u8);
+        out.put_slice(&self.topic);
+    }
+
+    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, Malformed> {
+        let (id, is_exactly_once, len) = (reader.u16()?, flags(reader, 1)? != 0, reader.u8()?);
+        Ok(Self {
+            id,
+            is_exactly_once,
+            topic: reader.take(usize::from(len))?.into(),
+        })
+    }
+}
+
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Store {
     entries: BTreeMap<u64, Entry>,
@@ -80,6 +109,8 @@ pub(crate) struct Session {
     /// The packet ids of incomplete QoS 2 deliveries, each with its message in `queue`, or 0. A
     /// delivery whose message has left the queue continues with PUBREL.
     pub(crate) outgoing: BTreeMap<u16, u64>,
+    /// The retained messages that await PUBACK or PUBREC, oldest first.
+    pub(crate) retained: Vec<RetainedDelivery>,
 }
 
 impl Queue {
@@ -191,6 +222,12 @@ impl Session {
         will.into_iter().chain(self.end()).min()
     }
 
+    /// Removes the retained delivery with this packet id. Returns whether there was one.
+    pub(crate) fn remove_retained(&mut self, id: u16) -> bool {
+        let found = self.retained.iter().position(|it| it.id == id);
+        found.map(|at| self.retained.remove(at)).is_some()
+    }
+
     fn offline_for(&self, seconds: u32) -> Option<Time> {
         let time = self
             .offline_since
@@ -219,6 +256,8 @@ impl Session {
             out.put_u16_le(*id);
             out.put_u64_le(*message);
         }
+        out.put_u32_le(self.retained.len() as u32);
+        self.retained.iter().for_each(|it| it.encode(out));
     }
 
     fn decode(reader: &mut Reader<'_>) -> Result<Self, Malformed> {
@@ -239,6 +278,9 @@ impl Session {
         }
         for _ in 0..reader.u32()? {
             session.outgoing.insert(reader.u16()?, reader.u64()?);
+        }
+        for _ in 0..reader.u32()? {
+            session.retained.push(RetainedDelivery::decode(reader)?);
         }
         Ok(session)
     }

@@ -5,7 +5,7 @@ use crate::ids::{Holder, MessageId};
 use crate::shard::input::{Attach, Window};
 use crate::shard::mqtt::{
     ConnectRequest, Connected, EndReason, INCOMING_MAX, LOST_MILLIS, OUTGOING_MAX, PacketStep,
-    SessionRecord, Will, encode_publish,
+    RETAINED_MAX, RetainedDelivery, SessionRecord, Will, encode_publish,
 };
 
 const DONE: Option<MqttReply> = Some(MqttReply::Done);
@@ -20,6 +20,13 @@ fn record(expiry: u32, queue: Option<QueueId>) -> Bytes {
         queue,
     }
     .encode()
+}
+
+fn adopt() -> MqttRequest {
+    MqttRequest::Adopt {
+        queue: QUEUE,
+        client_id: Bytes::from_static(CLIENT),
+    }
 }
 
 /// Resumes a session that expires after a minute, with a will that has this delay.
@@ -40,7 +47,7 @@ impl Stores {
     fn with_session(will_delay: Option<u32>) -> Self {
         let mut stores = Self::new();
         assert_eq!(stores.connect(1, resume(will_delay)), Connected::default());
-        assert_eq!(stores.ask(1, MqttRequest::Adopt(QUEUE)), DONE);
+        assert_eq!(stores.ask(1, adopt()), DONE);
         stores
     }
 
@@ -288,8 +295,15 @@ fn largest_session_is_checkpointed_at_one_index() {
     (1..=INCOMING_MAX as u16).for_each(|id| stores.publish_once(1, id, ""));
     let steps = (1..=OUTGOING_MAX as u16).map(|id| PacketStep::Sending(id, None));
     stores.update(1, &Vec::from_iter(steps));
+    let retained = Vec::from_iter((0..RETAINED_MAX as u16).map(|at| RetainedDelivery {
+        id: u16::MAX - at,
+        is_exactly_once: at < 9,
+        topic: vec![b't'; 255].into(),
+    }));
+    let steps = retained.iter().cloned().map(PacketStep::SendingRetained);
+    stores.update(1, &Vec::from_iter(steps));
     stores.during_checkpoint(|it| _ = it.update(1, &[PacketStep::Released(1)]));
-    stores.during_checkpoint(|it| _ = it.connect(2, resume(None)));
+    stores.during_checkpoint(|it| assert_eq!(it.connect(2, resume(None)).retained, retained));
 }
 
 #[test]
@@ -334,4 +348,29 @@ fn restored_session_expires_with_its_queue_and_has_no_will() {
     stores.restore(SESSIONS, &saved);
     assert!(stores.after(8999).is_empty() && !stores.has_closed_queue());
     assert!(stores.after(1).is_empty() && stores.has_closed_queue() && stores.is_empty());
+}
+
+#[test]
+fn queue_from_a_former_owner_joins_the_session() {
+    let mut stores = Stores::new();
+    stores.connect(1, resume(None));
+    let mut state = stores.connect(2, resume(None));
+    assert_eq!(stores.ask(1, adopt()), LOST);
+    assert_eq!(stores.ask(1, MqttRequest::Describe), LOST);
+    state.queue = Some(QUEUE);
+    assert_eq!(
+        stores.ask(2, MqttRequest::Describe),
+        Some(MqttReply::Connected(state))
+    );
+}
+
+#[test]
+fn queue_of_a_session_that_has_ended_is_closed() {
+    let mut stores = Stores::new();
+    assert_eq!(stores.ask(1, adopt()), LOST);
+    let request = ConnectRequest {
+        record: record(60, Some(QUEUE)),
+        ..resume(None)
+    };
+    assert_eq!(stores.connect(2, request), Connected::default());
 }
