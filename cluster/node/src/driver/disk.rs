@@ -6,6 +6,8 @@
 //! files that the log writes are opened in advance.
 
 mod log_writer;
+#[cfg(test)]
+mod power_cut_tests;
 mod preallocation;
 
 use std::collections::VecDeque;
