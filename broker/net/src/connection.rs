@@ -30,7 +30,7 @@ use warren_cluster_core::ids::Instant;
 use warren_protocol::frame::HEARTBEAT;
 
 use crate::busy_poll::BusyPoll;
-use crate::consumer_lag::ConsumerLag;
+use crate::consumer_lag::{ConsumerLag, report_slowed};
 use crate::lingering_close::LingeringClose;
 use crate::read_window::{ReadWindow, WINDOW_BYTES};
 use crate::scratch;
@@ -436,8 +436,13 @@ impl Connection {
     fn report(&mut self) {
         self.is_changed = false;
         let mut report = SessionReport::of(&mut self.session);
-        if report.tally.is_partial {
+        // A wait can end without any traffic, so it needs another report.
+        if report.tally.is_partial || self.read_window.is_waiting() {
             self.mark_changed();
+        }
+        if self.read_window.waits_for_permit() {
+            let queue = self.session.last_published_queue();
+            report_slowed(&mut report.info, queue, &self.broker.topology());
         }
         if report.info.state == State::Closed {
             report.info.state = State::Closing;

@@ -11,8 +11,11 @@ use std::collections::BTreeMap;
 use std::task::Poll;
 
 use warren_broker_core::dispatch::work::{Item, Work};
+use warren_broker_core::exception::resource;
 use warren_broker_core::ids::QueueId;
+use warren_broker_core::session::{SessionInfo, State};
 use warren_broker_core::shard::input::{Input, Window};
+use warren_broker_core::topology::Topology;
 use warren_runtime::broker::lagging_queues::{LaggingConsumer, LaggingQueues};
 
 /// `R` is the lane's receipt for submitted work.
@@ -89,6 +92,17 @@ impl<R: Clone> ConsumerLag<R> {
             let lags = |credit: &Credit<R>| !is_socket_full && !matches!(credit, Credit::Handled);
             self.queues.retain(|_, (_, credit)| lags(credit));
         }
+    }
+}
+
+/// Shows operators that a lagging queue slows a publisher. The session's own reasons come first.
+pub(crate) fn report_slowed(info: &mut SessionInfo, queue: QueueId, topology: &Topology) {
+    if info.state == State::Running
+        && let Some(queue) = topology.queue(queue)
+    {
+        let name = resource("queue", &queue.name, &queue.vhost);
+        info.state = State::Flow;
+        info.blocked_reason = Some(format!("consumers of {name} are catching up").into());
     }
 }
 

@@ -88,7 +88,15 @@ impl<R, P: Future<Output = ()> + Unpin> ReadWindow<R, P> {
     pub(crate) fn is_waiting(&self) -> bool {
         self.is_waiting
     }
+
+    /// Whether a lagging queue is the reason for the wait.
+    pub(crate) fn waits_for_permit(&self) -> bool {
+        self.permit.is_some()
+    }
 }
+
+#[cfg(test)]
+mod model_tests;
 
 #[cfg(test)]
 mod tests {

@@ -17,13 +17,13 @@ use warren_net::socket::Socket;
 use warren_runtime::broker::sessions::Mailbox;
 
 /// The client's steps of the handshake. The broker responds to each with one frame.
-const LOGIN: [&[u8]; 3] = [
+pub(super) const LOGIN: [&[u8]; 3] = [
     b"AMQP\0\0\x09\x01",
     b"\x01\0\0\0\0\0\x24\0\x0a\0\x0b\0\0\0\0\x05PLAIN\0\0\0\x0c\0guest\0guest\x05en_US\xCE",
     b"\x01\0\0\0\0\0\x0c\0\x0a\0\x1f\0\x01\0\x02\0\0\0\0\xCE\
       \x01\0\0\0\0\0\x08\0\x0a\0\x28\x01/\0\0\xCE",
 ];
-const CHANNEL_OPEN: &[u8] = b"\x01\0\x01\0\0\0\x05\0\x14\0\x0a\0\xCE";
+pub(super) const CHANNEL_OPEN: &[u8] = b"\x01\0\x01\0\0\0\x05\0\x14\0\x0a\0\xCE";
 
 struct Pair {
     client: TcpStream,

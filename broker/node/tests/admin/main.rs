@@ -7,6 +7,7 @@ mod backups;
 mod cluster;
 mod cluster_mismatch;
 mod connection_statistics;
+mod connection_threads;
 mod console;
 mod definition_files;
 mod events;
