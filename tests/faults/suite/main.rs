@@ -54,6 +54,7 @@ mod streams;
 mod sync_order;
 mod system;
 mod telemetry;
+mod threads;
 mod tls;
 mod trace;
 mod transient_objects;
@@ -161,6 +162,7 @@ const GATE: &[(&str, Test)] = tests![
     failed_sync::failed_sync_stops_the_node,
     backlog::restart_with_backlog,
     backlog::backlog_beyond_memory,
+    threads::workloads_deliver_every_message_with_any_number_of_threads,
     alarms::memory_alarm_blocks_only_publishers,
     full_disk::disk_alarm_comes_before_the_disk_is_full,
     full_disk::dead_letters_move_on_a_full_disk,

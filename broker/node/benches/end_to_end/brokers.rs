@@ -10,6 +10,8 @@ use warren_launcher::{self as launcher, Running, Starting};
 
 /// Not `AMQP_URL`, which may be set for an application and name a production broker.
 const URL: &str = "WARREN_BENCH_URL";
+/// The only variable that local nodes inherit.
+const THREADS: &str = "WARREN_IO_THREADS";
 
 pub(crate) enum Target {
     External(Vec<String>),
@@ -91,6 +93,7 @@ impl Cluster {
     fn add(&mut self, number: usize) -> Result<()> {
         let data = self.directory.join(number.to_string());
         let mut command = warren();
+        command.envs(env::var_os(THREADS).map(|threads| (THREADS, threads)));
         launcher::add_start_arguments(&mut command, &data, launcher::ANY_PORTS);
         command.arg(format!("--node-name=bench{number}@localhost"));
         command
