@@ -1,16 +1,24 @@
 //! Shared helpers for this crate's unit tests.
 
+mod stub;
+
 use bytes::Bytes;
 
 use crate::consensus::Consensus;
 use crate::ids::{BodyLocation, Incarnation, NodeId, ShardId, Term};
-use crate::machine::Bodies;
+use crate::machine::{Bodies, Machine};
 use crate::origin::{self, Origin};
 use crate::replica::{Replica, State};
 use crate::rows::Rows;
 
+pub(crate) use stub::Stub;
+
 /// An unlogged replica on node 1.
 pub(crate) fn replica() -> Replica<Rows, u32> {
+    replica_of(Rows::default())
+}
+
+pub(crate) fn replica_of<M: Machine>(machine: M) -> Replica<M, u32> {
     let origin = Origin::new(origin::Options {
         node: NodeId(1),
         incarnation: Incarnation(1),
@@ -19,7 +27,7 @@ pub(crate) fn replica() -> Replica<Rows, u32> {
         merges: false,
         queues_large_entries: false,
     });
-    let state = State::new(ShardId(1), Rows::default());
+    let state = State::new(ShardId(1), machine);
     Replica::new(state, Consensus::unlogged(Term(1)), origin)
 }
 

@@ -452,8 +452,8 @@ fn snapshot_that_gets_no_response_is_withdrawn() {
     assert_eq!(leader.take_snapshot_wants(), [ReplicaId(2)]);
 }
 
-#[test]
-fn leader_that_becomes_a_learner_transfers_its_leadership() {
+/// The leader gives up its own vote with `change`. Only another voter may lead after `ticks`.
+fn assert_leader_is_replaced(change: fn(ReplicaId) -> MemberChange, ticks: u32) {
     let ids = [1, 2, 3];
     let started = ids.map(|id| {
         let replica = Consensus::new(start(id, &ids)).expect("valid");
@@ -474,15 +474,25 @@ fn leader_that_becomes_a_learner_transfers_its_leadership() {
     let [leader] = before[..] else {
         panic!("{before:?} lead");
     };
-    let change = MemberChange::Learner(leader);
+    let change = change(leader);
     let replica = replicas.get_mut(&leader).expect("a member");
     replica.propose_members(&[change]).expect("leads");
-    // The transfer is immediate, and does not wait for an election timeout.
-    let after = pass(&mut replicas, 2);
+    let after = pass(&mut replicas, ticks);
     assert_eq!(after.len(), 1);
     assert_ne!(after, before);
     let members = replicas[&leader].members();
     assert!(members.votes(after[0]) && !members.votes(leader));
+}
+
+#[test]
+fn leader_that_becomes_a_learner_transfers_its_leadership() {
+    // The transfer is immediate, and does not wait for an election timeout.
+    assert_leader_is_replaced(MemberChange::Learner, 2);
+}
+
+#[test]
+fn removed_leader_steps_down() {
+    assert_leader_is_replaced(MemberChange::Remove, 60);
 }
 
 #[test]

@@ -506,3 +506,6 @@ impl Request {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,6 +1,7 @@
-//! Tests option changes that overlap with earlier, uncommitted ones.
+//! Tests queue creations and option changes that overlap with earlier, uncommitted ones.
 
 use warren_cluster_core::ids::NodeId;
+use warren_cluster_core::machine::Machine as _;
 
 use super::queue_of;
 use crate::definitions::QueueOptions;
@@ -144,4 +145,29 @@ fn configure_does_not_recreate_a_dropped_queue() {
     rig.input(Input::Configure { queue, config });
     rig.commit();
     assert!(rig.shard.slots.find(queue).is_none());
+}
+
+#[test]
+fn leader_with_outdated_definitions_does_not_recreate_a_dropped_queue() {
+    let (mut rig, queue) = (Rig::new(true), queue_of(0));
+    rig.create(queue, &QueueOptions::default());
+    rig.input(Input::Drop { queue });
+    rig.commit();
+    raise_barrier(&mut rig);
+    rig.create(queue, &QueueOptions::default());
+    pass_barrier(&mut rig);
+    assert!(rig.shard.slots.find(queue).is_none());
+}
+
+/// Publishes do not wait for claims, so the creation of their queue must not wait either.
+#[test]
+fn new_queue_stores_a_publish_while_its_leader_waits_for_claims() {
+    let (mut rig, queue) = (Rig::new(true), queue_of(0));
+    raise_barrier(&mut rig);
+    request_config(&mut rig, 1, 100);
+    rig.publish(&[queue], None, b"body");
+    pass_barrier(&mut rig);
+    let mut live = Vec::new();
+    rig.shard.live(queue.0, 0..=100, &mut live);
+    assert_eq!(live.len(), 1);
 }

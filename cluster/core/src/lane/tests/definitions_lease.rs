@@ -6,7 +6,7 @@ use bytes::Bytes;
 use super::remote_queues::Net;
 use crate::batch::Outcome;
 use crate::consensus::MemberChange;
-use crate::ids::ShardId;
+use crate::ids::{NodeId, ShardId};
 use crate::inbox::Input;
 use crate::lane::founding;
 use crate::rows::{RowKey, Write};
@@ -389,4 +389,45 @@ fn last_node_of_a_shrunk_cluster_responds_immediately() {
         put(&mut net, leader, ticket);
         assert_eq!(net.committed(leader), [ticket]);
     }
+}
+
+/// Responses wait only for members, so a joining node would route without acknowledged changes.
+#[test]
+fn node_that_is_not_a_member_yet_gets_no_lease() {
+    let mut net = Net::founded_by(vec![NodeId(1), NodeId(2)], 3, 1);
+    for (a, b) in [(0, 1), (0, 2), (1, 2)] {
+        net.link(a, b);
+    }
+    net.pass(5_000);
+    let leads = |at: &usize| net.lane(*at).rows[0].serving_term().is_some();
+    let leader = (0..2).find(leads).expect("a leader is elected");
+    let (joiner, stamp) = (net.id(2), net.now.mono.0);
+    let lane = net.nodes[leader].lane.as_mut().expect("started");
+    let version = lane.rows[0].machine().version();
+    lane.definitions_lease
+        .receive_request(joiner, stamp, version);
+    net.pass(200);
+    let holders = Vec::from_iter(net.lane(leader).definitions_lease.others());
+    assert_eq!(holders, [net.id(1 - leader)]);
+    assert_eq!(fresh(&net, 2), 0);
+}
+
+#[test]
+fn transaction_that_a_relay_has_lost_is_resent_when_the_relay_ends() {
+    let (mut net, [leader, one, _]) = cluster();
+    net.drop_silently(leader, one);
+    net.drop_silently(one, leader);
+    net.pass(2_000);
+    put(&mut net, one, 1);
+    assert_eq!(net.committed(one), [1]);
+    // The relay stays in use for a moment after the link has reconnected.
+    net.link(leader, one);
+    net.relays = false;
+    let version = |net: &Net| net.lane(leader).rows[0].machine().version();
+    let before = version(&net);
+    put(&mut net, one, 2);
+    assert_eq!(version(&net), before, "the relay has lost it");
+    net.relays = true;
+    net.pass(net.lane(one).options.resend_after_millis / 2);
+    assert_eq!(net.committed(one), [2]);
 }

@@ -1,8 +1,9 @@
-//! Tests that the last node of a cluster declares the former nodes down, although it has no peers.
+//! Tests that the last node of a cluster does not wait for the nodes that are gone.
 
 use super::remote_queues::Net;
 use crate::batch::Outcome;
 use crate::ids::{NodeId, ShardId};
+use crate::inbox::Input;
 use crate::timing::DECLARE_DOWN_MILLIS;
 
 const SHARD: ShardId = ShardId(1);
@@ -41,4 +42,22 @@ fn lone_node_declares_a_former_node_down_after_a_restart() {
     net.crash(0);
     net.start(0);
     assert_declares_node_down_and_stops_ticking(net);
+}
+
+#[test]
+fn last_node_to_shut_down_does_not_wait_for_a_leader_that_has_stopped() {
+    let (mut net, leader) = Net::of_three(SHARD);
+    let last = (leader + 1) % 3;
+    net.crash((leader + 2) % 3);
+    net.drop_silently(last, leader);
+    net.propose_to(SHARD, last, 1, &[1]);
+    net.input(last, Input::Stop);
+    assert!(
+        net.lane(last).lifecycle.is_stopping(),
+        "its batch has no outcome"
+    );
+    net.crash(leader);
+    net.disconnect(last, leader);
+    let lane = net.lane(last);
+    assert!(lane.lifecycle.is_stopped(), "{}", lane.unfinished());
 }

@@ -1,10 +1,12 @@
 //! Tests how a leader numbers, acknowledges and commits the inputs of other nodes.
 
 use super::*;
+use crate::ids::Now;
 use crate::limits::Limits;
+use crate::log::{self, Log};
 use crate::peer_message::{HeartbeatRound, open};
 use crate::rows::Rows;
-use crate::testing::replica;
+use crate::testing::{Stub, replica, replica_of};
 
 const ME: NodeId = NodeId(1);
 const OTHER: NodeId = NodeId(2);
@@ -174,4 +176,35 @@ fn node_delays_the_acknowledgement_of_effects_only_while_it_has_a_claim() {
     assert!(replica.client.receiver.take(Seq(3)));
     replica.client.restart_claim();
     assert_eq!(replica.deadline(), None);
+}
+
+/// The claim does not list such a delivery, so the leader gives its message to another consumer.
+#[test]
+fn deliveries_made_before_a_claim_are_not_sent_after_it() {
+    let (mut replica, mut log) = (replica_of(Stub), Log::blank(log::Options::new(1)));
+    replica.serving_term = Some(Term(1));
+    let mut resources = StepResources {
+        now: Now::default(),
+        bodies: log.bodies(replica.shard()),
+        effects: &mut vec![OTHER],
+        mail: &mut Mail::default(),
+        definitions_version: Version(0),
+        busy_shards: 0,
+        bulk_queues: 1,
+        effects_per_message: 1,
+        limits: &Limits::default(),
+        allowance: None,
+        checkpoint: None,
+    };
+    assert!(replica.take_input(OTHER, Incarnation(1), Seq(1), &[Bytes::new()], Instant(0)));
+    replica.route(&mut Vec::new(), &mut resources);
+    assert_eq!(replica.channel_bytes(), 0, "the claim has only arrived");
+
+    resources.effects.extend([OTHER, ME]);
+    assert!(replica.handle_stalled(Version(0), &mut resources).is_ok());
+    assert_eq!(*resources.effects, [ME]);
+
+    resources.effects.push(OTHER);
+    replica.route(&mut Vec::new(), &mut resources);
+    assert!(replica.channel_bytes() > 0, "a later delivery is sent");
 }
