@@ -35,7 +35,7 @@ test("a policy shows its loss before it is saved, and the queue shows it afterwa
   await expect(ui.row("maxlen", ui.card("Discarded messages"))).toContainText("200");
 });
 
-test("a policy is not saved if its queue has outgrown a harmless preview", async ({
+test("a policy is not saved if its queue has outgrown the preview", async ({
   ui,
   broker,
   amqp,
@@ -49,6 +49,10 @@ test("a policy is not saved if its queue has outgrown a harmless preview", async
   await fill(amqp, "jobs", numbered(5));
   await ui.click("Save");
   await expect(ui.dialog).toContainText("permanently deletes 3 messages");
+  await fill(amqp, "jobs", numbered(100));
+  await ui.attempt({ "I accept this loss": true });
+  await expect(ui.dialog).toContainText("permanently deletes 103 messages");
+  await expect(ui.dialog.getByRole("checkbox")).not.toBeChecked();
   expect(await broker.names("policies")).toEqual([]);
 });
 
@@ -69,6 +73,10 @@ test("deleting a policy shows the loss that the next policy causes", async ({
   await ui.click("Delete", ui.row("generous"));
   await expect(ui.dialog).toContainText("permanently deletes 4 messages");
   await expect(ui.row("jobs", ui.dialog)).toContainText("The policy “short” applies");
+  await fill(amqp, "jobs", numbered(50));
+  await ui.attempt({ "I accept this loss": true });
+  await expect(ui.dialog).toContainText("permanently deletes 54 messages");
+  expect(await depth(amqp, "jobs")).toBe(55);
   await ui.submit({ "I accept this loss": true });
   await expect.poll(() => depth(amqp, "jobs")).toBe(1);
 });

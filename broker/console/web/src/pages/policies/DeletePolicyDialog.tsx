@@ -5,7 +5,7 @@ import { FormDialog } from "~/components/forms/FormDialog";
 import { Loaded } from "~/components/Loaded";
 import { quoted } from "~/lib/format";
 import type { PolicyKind } from "./PolicyList";
-import { lossOf, PolicyPreview } from "./PolicyPreview";
+import { hasOutgrown, lossOf, OUTGROWN, PolicyPreview } from "./PolicyPreview";
 
 export function DeletePolicyDialog({
   kind,
@@ -14,10 +14,11 @@ export function DeletePolicyDialog({
   kind: PolicyKind;
   policy: Schema["Policy"];
 }) {
-  const query = useQuery(resource(`/api/${kind}/{vhost}/{name}/deletion-preview`, vhost, name), {
-    live: false,
-  });
+  const source = resource(`/api/${kind}/{vhost}/{name}/deletion-preview`, vhost, name);
+  const query = useQuery(source, { live: false });
   async function submit() {
+    // The dialog reloads the shown preview after every attempt.
+    if (query.data && hasOutgrown(await source.load(), query.data)) throw new Error(OUTGROWN);
     await api.delete(`/api/${kind}/{vhost}/{name}`, [vhost, name]);
     return `Deleted policy ${quoted(name)}.`;
   }

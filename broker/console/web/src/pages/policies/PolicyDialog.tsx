@@ -12,7 +12,7 @@ import { VhostField } from "~/components/forms/VhostField";
 import { quoted } from "~/lib/format";
 import { MAX_AGE_KEY, OPERATOR_POLICY_KEYS, QUEUE_POLICY_KEYS } from "~/pages/queues/queueKeys";
 import type { PolicyKind } from "./PolicyList";
-import { lossOf, PolicyPreview } from "./PolicyPreview";
+import { hasOutgrown, lossOf, OUTGROWN, PolicyPreview } from "./PolicyPreview";
 
 const QUEUE_TARGETS = ["queues", "classic_queues", "quorum_queues", "streams"];
 const POLICY_KEYS: Suggestion[] = [
@@ -44,13 +44,12 @@ export function PolicyDialog({ kind, policy }: { kind: PolicyKind; policy?: Sche
       priority: form.number("priority"),
       definition: form.table("definition"),
     };
-    if (!loss) {
-      // A harmless preview is repeated before saving, because the queues may have grown since.
-      const current = await api.post(`${path}/preview`, [vhost, name], settings);
-      if (!preview || lossOf(current)) {
-        setPreview(current);
-        return undefined;
-      }
+    // The preview is repeated before saving, because the queues may have grown since.
+    const current = await api.post(`${path}/preview`, [vhost, name], settings);
+    if (!preview || hasOutgrown(current, preview)) {
+      setPreview(current);
+      if (preview) throw new Error(OUTGROWN);
+      return undefined;
     }
     await api.put(path, [vhost, name], settings);
     return `Saved policy ${quoted(name)}.`;

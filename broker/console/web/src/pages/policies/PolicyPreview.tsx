@@ -30,6 +30,22 @@ export function lossOf(preview: Preview): string {
   ]);
 }
 
+/** A busy queue grows between any two previews, so an accepted loss covers this much more. */
+const TOLERATED_GROWTH = 1.25;
+const LOSSES = [
+  "dropped",
+  "expiring_queues",
+  "expiring_messages",
+  "unknown_queues",
+  "unchecked",
+] as const;
+
+/** Whether the loss is now so much larger than in the shown preview that it needs a new consent. */
+export const hasOutgrown = (current: Preview, shown: Preview) =>
+  LOSSES.some((field) => current[field] > shown[field] * TOLERATED_GROWTH);
+
+export const OUTGROWN = "Nothing was changed, because the loss has grown. Check the new preview.";
+
 function scopeOf({ applies, exchanges, overridden, released }: Preview): string {
   const objects = `${plural(applies, "queue")}${exchanges ? ` and ${plural(exchanges, "exchange")}` : ""}`;
   return sentences([
@@ -142,7 +158,8 @@ export function PolicyPreview({ preview }: { preview: Preview }) {
         )}
       </Card>
       {loss && (
-        <label class="checkbox">
+        // The key clears the box if the loss changes.
+        <label key={loss} class="checkbox">
           <input type="checkbox" required /> I accept this loss
         </label>
       )}
