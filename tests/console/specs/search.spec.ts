@@ -63,3 +63,44 @@ test("a source queue links to its dead letters, whose history is a table", async
   await ui.row("first").getByRole("link").click();
   await expect(ui.row("rejected", ui.dialog)).toContainText(/jobs.*\d{4}-\d\d-\d\d \d\d:/);
 });
+
+test("a search reports the messages that retention removed ahead of it", async ({
+  ui,
+  amqp,
+  broker,
+}) => {
+  await append(amqp, numbered(300));
+  await ui.openAs("guest", "queues/%2F/log?tab=search&text=body");
+  await expect(ui.main).toContainText("Paused. Found 50");
+  await append(amqp, ["x".repeat(1000)]);
+  await broker.api("PUT", "policies/%2F/short", {
+    pattern: "log",
+    definition: { "max-length-bytes": 500 },
+  });
+  await expect
+    .poll(() => broker.api("GET", "queues/%2F/log/offsets"))
+    .toMatchObject({ first_offset: 300 });
+  await ui.click("Continue");
+  await expect(ui.main).toContainText("retention removed 250 messages");
+});
+
+test("a live tail can start again after its stream was replaced", async ({ ui, amqp }) => {
+  await append(amqp, ["body-old"]);
+  await ui.openAs("guest", "queues/%2F/log?tab=live-tail");
+  await expect(ui.row("body-")).toHaveText([/body-old/]);
+  // A refresh between the deletion and the declaration would replace the whole page.
+  await ui.page.route("**/api/queues/%2F/log?*", (route) => route.abort());
+  await amqp.deleteQueue("log");
+  await append(amqp, ["body-new"]);
+  await ui.click("Start again");
+  await expect(ui.row("body-")).toHaveText([/body-new/]);
+});
+
+test("a live tail distinguishes a silent stream from an empty one", async ({ ui, amqp, page }) => {
+  await append(amqp, []);
+  await page.route("**/messages/search?*", (route) => route.abort());
+  await ui.openAs("guest", "queues/%2F/log?tab=live-tail");
+  await expect(ui.main).toContainText("has not responded");
+  await page.unroute("**/messages/search?*");
+  await expect(ui.main).toContainText("Waiting for messages");
+});

@@ -26,6 +26,11 @@ const FILTERED_MESSAGES = 5000;
 export function LiveTail({ queue }: { queue: ObjectRef }) {
   const { source, hasCriteria } = useSearch(queue);
   const [isPaused, setPaused] = useState(false);
+  const [run, setRun] = useState(0);
+  function restart() {
+    setPaused(false);
+    setRun(run + 1);
+  }
   const opened = useParameter("message");
   const newest = hasCriteria ? FILTERED_MESSAGES : PAGE_SIZE;
   return (
@@ -38,9 +43,10 @@ export function LiveTail({ queue }: { queue: ObjectRef }) {
         </Button>
       }
     >
-      <SearchForm action="Filter" onSubmit={() => setPaused(false)} />
+      <SearchForm action="Filter" onSubmit={restart} />
       <Messages
-        key={source.url}
+        key={`${run} ${source.url}`}
+        onRestart={restart}
         request={source.with({ newest, limit: 500 })}
         isPaused={isPaused || Boolean(opened)}
       />
@@ -49,7 +55,13 @@ export function LiveTail({ queue }: { queue: ObjectRef }) {
   );
 }
 
-function Messages({ request, isPaused }: { request: Resource<Result>; isPaused: boolean }) {
+interface Props {
+  request: Resource<Result>;
+  isPaused: boolean;
+  onRestart(): void;
+}
+
+function Messages({ request, isPaused, onRestart }: Props) {
   // The parent's key replaces this component if the request changes.
   const [source] = useState(request);
   const [{ items, skipped }, setTail] = useState({ items: [] as Result["items"], skipped: 0 });
@@ -88,11 +100,12 @@ function Messages({ request, isPaused }: { request: Resource<Result>; isPaused: 
     };
   }, [isPaused, source]);
 
+  const status = last.current ? "Waiting for messages" : "The stream has not responded yet";
   return (
     <>
       {error && (
         <Notice tone="danger" role="alert">
-          The list is not up to date. {error}
+          The list is not up to date. {error} <Button onClick={onRestart}>Start again</Button>
         </Notice>
       )}
       {skipped > 0 && (
@@ -106,7 +119,7 @@ function Messages({ request, isPaused }: { request: Resource<Result>; isPaused: 
         columns={messageColumns(items)}
         rows={items}
         rowKey={({ id }) => String(id)}
-        empty={<Empty icon={RadioIcon} title={isPaused ? "Paused" : "Waiting for messages"} />}
+        empty={<Empty icon={RadioIcon} title={isPaused ? "Paused" : status} />}
       />
     </>
   );

@@ -19,11 +19,13 @@ import { SearchForm, useSearch } from "./SearchForm";
 type Result = Schema["MessageSearch"];
 
 function merge(earlier: Result | undefined, part: Result): Result {
-  if (!earlier) return part;
+  // The first response skips only messages that were removed before the search.
+  if (!earlier) return { ...part, skipped: 0 };
   return {
     ...part,
     items: [...earlier.items, ...part.items],
     scanned: earlier.scanned + part.scanned,
+    skipped: earlier.skipped + part.skipped,
     partly_scanned: earlier.partly_scanned + part.partly_scanned,
   };
 }
@@ -119,12 +121,14 @@ function Results({ request }: { request: Resource<Result> }) {
 }
 
 /** The places in which a message could be although the search has not found it. */
-function Omissions({ result: { unacknowledged, partly_scanned } }: { result: Result }) {
-  if (!unacknowledged && !partly_scanned) return null;
+function Omissions({ result: { unacknowledged, partly_scanned, skipped } }: { result: Result }) {
+  if (!unacknowledged && !partly_scanned && !skipped) return null;
   return (
     <Notice tone="accent">
       {Boolean(unacknowledged) &&
         `Consumers hold ${plural(unacknowledged, "unacknowledged message")}, which cannot be searched. `}
+      {skipped > 0 &&
+        `The stream's retention removed ${plural(skipped, "message")} ahead of the search. `}
       {partly_scanned > 0 &&
         `The search could not read all of ${plural(partly_scanned, "message")}, because of corruption or a payload above 1 MiB.`}
     </Notice>
