@@ -18,6 +18,7 @@ test("with one of three nodes killed, the console reports it and keeps working",
   await expect(await page.request.get(`${second?.url}api/session`)).toBeOK();
   await third?.kill();
   await expect(tile(page, 3)).toContainText("unreachable");
+  await expect(tile(page, 3)).toBeInViewport({ ratio: 1 });
   await ui.expectAccessible();
   await ui.click("Drain", tile(page, 2));
   await expect(ui.dialog).toContainText("would have no majority");

@@ -55,7 +55,8 @@ test("the Queues page shows reduced redundancy and unavailable queues @long", as
   page,
 }) => {
   const [second, third] = await cluster.grow(broker, 2);
-  await amqp.assertQueue("jobs");
+  // Their problems alone would fill the overview's list.
+  for (const name of ["jobs", "mail", "orders", "reports"]) await amqp.assertQueue(name);
   await page.setViewportSize({ width: 360, height: 740 });
   await ui.openAs("guest", "queues");
   const state = ui.row("jobs").locator(".badge.dot:visible");
@@ -70,11 +71,13 @@ test("the Queues page shows reduced redundancy and unavailable queues @long", as
 
   await second?.kill();
   await expect(ui.stat("Available shards")).toHaveText(/^0 of/);
+  await expect(ui.card("Problems")).toContainText("Start the nodes that are down");
   await ui.open("queues");
   await expect(state).toHaveText("unavailable");
   await expect(badge(page)).toHaveAccessibleName(/problem/);
   await ui.open("");
   await expect(ui.main).toContainText("The totals are incomplete");
+  await expect(ui.main.getByRole("heading", { name: "Node is unreachable" })).toHaveCount(2);
   await expect(ui.stat("Messages")).toHaveText("–");
 });
 
@@ -97,5 +100,11 @@ test("every full disk is listed and links to the largest queues", async ({ ui, p
   const problems = ui.card("6 problems found").getByRole("listitem");
   await expect(problems).toHaveCount(6);
   await ui.follow("Largest queues", problems.last());
-  await expect(ui.row("running")).toHaveText([/voluminous/, /many/]);
+  await expect(ui.row("classic")).toHaveText([/voluminous/, /many/]);
+});
+
+test("a queue shows its problem even if the list of problems omits it", async ({ ui, amqp }) => {
+  for (const name of numbered(25)) await fill(amqp, name, ["waiting"]);
+  await ui.openAs("guest", "queues");
+  await expect(ui.row("no consumers")).toHaveCount(25);
 });

@@ -7,6 +7,7 @@ import { Page } from "~/components/Page";
 import { Stats } from "~/components/Stats";
 import { Tabs } from "~/components/Tabs";
 import { printable } from "~/lib/format";
+import { ObjectProblems } from "~/pages/problems/ObjectProblems";
 import { hasRole } from "~/state/session";
 import { AddNodeDialog } from "./AddNodeDialog";
 import { ClusterMap } from "./ClusterMap";
@@ -29,6 +30,7 @@ export function ClusterPage() {
   );
   return (
     <Page title="Cluster" description={data && printable(data.name)} actions={actions}>
+      <ObjectProblems object="cluster" />
       <Loaded query={query}>
         {(cluster) => {
           const { nodes, shards } = cluster;

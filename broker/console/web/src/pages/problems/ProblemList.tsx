@@ -2,13 +2,16 @@ import { Card } from "~/components/Card";
 import { Loaded } from "~/components/Loaded";
 import { Notice } from "~/components/Notice";
 import { formatClock, formatCount, plural } from "~/lib/format";
-import { health } from "~/state/health";
+import { health, type Problem } from "~/state/health";
 import { href } from "~/state/router";
 import { hasRole } from "~/state/session";
 import { useStore } from "~/state/store";
 import { ProblemItems } from "./ProblemItems";
 
 const SHOWN_IN_BRIEF = 4;
+
+const isCause = ({ object, severity, impact }: Problem) =>
+  object !== "queue" && (severity === "critical" || impact === "reduced_redundancy");
 
 /** Answers "is anything wrong?". It never reports health from stale data. */
 export function ProblemList({ brief }: { brief?: boolean }) {
@@ -19,9 +22,10 @@ export function ProblemList({ brief }: { brief?: boolean }) {
   return (
     <Loaded query={query}>
       {({ items, omitted, changes, muted }) => {
-        // Critical problems come first. Those of nodes and shards explain the rest, so they always show.
-        const causes = items.filter((it) => it.severity === "critical" && it.object !== "queue");
-        const shown = brief ? items.slice(0, Math.max(SHOWN_IN_BRIEF, causes.length)) : items;
+        // Faults of nodes and shards explain the rest, so they come first and always show.
+        const causes = items.filter(isCause);
+        const all = [...causes, ...items.filter((it) => !isCause(it))];
+        const shown = brief ? all.slice(0, Math.max(SHOWN_IN_BRIEF, causes.length)) : all;
         const mutedLink = brief && muted.length > 0 && (
           <a href={href(["problems"])}>{formatCount(muted.length)} muted</a>
         );

@@ -1,7 +1,7 @@
 import type { Schema } from "~/api/types";
 import { Badge } from "~/components/Badge";
 import { StateBadge } from "~/components/StateBadge";
-import { toneOf, useProblemsOf } from "~/state/health";
+import { toneOf } from "~/state/health";
 
 /** The short names of a queue's problems. */
 const LABELS: Record<string, string> = {
@@ -12,12 +12,13 @@ const LABELS: Record<string, string> = {
   "consumer-stuck": "consumer stuck",
   "requeue-loop": "requeue loop",
   "messages-discarded": "discarding",
+  "dead-letters-pending": "dead letters waiting",
   "messages-lost": "messages lost",
 };
 
 /** A queue is shown as running only if it has figures, all its replicas and no problem. */
 export function QueueState({ queue }: { queue: Schema["Queue"] }) {
-  const [problem] = useProblemsOf({ object: "queue", vhost: queue.vhost, name: queue.name });
+  const { problem } = queue;
   if (queue.state !== "running" || queue.health === "unavailable")
     return <StateBadge state="unavailable" />;
   const state = queue.messages == null ? "unknown" : queue.health;
