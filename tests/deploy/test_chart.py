@@ -123,7 +123,10 @@ def test_helm_test_checks_all_shards_unless_the_image_is_too_old() -> None:
     [("replicas=3", "/", "http"), ("tls.enabled=true,config.management.path_prefix=/mq/", "/mq", "https")],
 )
 def test_ingress_reaches_an_open_http_port_under_the_path_prefix(values: str, path: str, port: str) -> None:
-    objects = render(f"--set=ingress.enabled=true,ingress.host=a.example.com,{values}")
+    ingress = f"--set=ingress.enabled=true,ingress.host=a.example.com,{values}"
+    notes = run("helm", "install", "warren", CHART, "--dry-run=client", ingress).stdout
+    assert f"http://a.example.com{path}\n" in notes
+    objects = render(ingress)
     [route] = objects["Ingress/warren"]["spec"]["rules"][0]["http"]["paths"]
     assert (route["path"], route["backend"]["service"]) == (path, {"name": "warren", "port": {"name": port}})
     assert port in {it["name"] for it in objects["Service/warren"]["spec"]["ports"]}
@@ -190,6 +193,7 @@ def test_green_release_uses_the_service_secrets_and_quota_of_blue() -> None:
         ("gitOps.enabled=true,auth.existingSecret=a,autoscaling.enabled=true", "set autoscaling.enabled=false"),
         ("gitOps.enabled=true,auth.existingSecret=a,blueGreen.colour=blue", "remove blueGreen.colour"),
         ("gitOps.enabled=true,auth.existingSecret=a,replicas=0", "set replicas to at least 1"),
+        ("gitOps.enabled=true,auth.existingSecret=a,image.tag=0.3.0", "set image.tag to 0.4.0 or later"),
         ("config.warren.join=a", "remove it from config"),
     ],
 )

@@ -65,6 +65,12 @@ variable "aws" {
 
 # The variables files also serve ../kubernetes, so its variables are declared here too.
 
+variable "blue_green" {
+  description = "Used only by ../kubernetes."
+  type        = bool
+  default     = false
+}
+
 variable "definitions_file" {
   description = "Used only by ../kubernetes."
   type        = string

@@ -62,3 +62,10 @@ management.tcp.ip: "127.0.0.1"
 {{ $key }} = {{ toJson $value }}
 {{- end }}
 {{- end -}}
+
+{{/* The path under which the nodes serve the web console and the HTTP API. */}}
+{{- define "warren.consolePath" -}}
+{{- $config := dict -}}
+{{- include "warren.flatten" (dict "into" $config "from" .Values.config "prefix" "") -}}
+/{{ get $config "management.path_prefix" | trimAll "/" }}
+{{- end -}}

@@ -90,6 +90,11 @@ securityContext:
 {{ .Values.image.repository }}:{{ kindIs "string" $tag | ternary $tag (int64 $tag) }}
 {{- end -}}
 
+{{/* "true" if the image's tag names a version before 0.4.0, and otherwise empty. */}}
+{{- define "warren.isOldImage" -}}
+{{- if regexMatch "^v?0[.][0-3]([^0-9]|$)" (toString .Values.image.tag) }}true{{ end -}}
+{{- end -}}
+
 {{- define "warren.container" -}}
 image: {{ include "warren.image" . | quote }}
 imagePullPolicy: {{ .Values.image.pullPolicy }}

@@ -1,7 +1,5 @@
 {{- $ingress := .Values.ingress | default dict }}
 {{- if and $ingress.enabled (ne .Values.blueGreen.colour "green") }}
-{{- $config := dict }}
-{{- include "warren.flatten" (dict "into" $config "from" .Values.config "prefix" "") }}
 apiVersion: networking.k8s.io/v1
 kind: Ingress
 metadata:
@@ -24,7 +22,7 @@ spec:
     - host: {{ quote $ingress.host }}
       http:
         paths:
-          - path: {{ get $config "management.path_prefix" | trimAll "/" | print "/" | quote }}
+          - path: {{ include "warren.consolePath" . | quote }}
             pathType: Prefix
             backend:
               service:

@@ -2,7 +2,7 @@
 New queues avoid shards without a leader, so the load in test.yaml passes on a broken cluster. This
 pod checks all shards. Images before 0.4.0 lack its command.
 */ -}}
-{{- if not (regexMatch "^v?0[.][0-3][.]" (toString .Values.image.tag)) }}
+{{- if not (include "warren.isOldImage" .) }}
 apiVersion: v1
 kind: Pod
 metadata:

@@ -30,6 +30,9 @@
   {{- if $v.blueGreen.colour -}}
     {{- fail "with gitOps.enabled, each sync would move the clients back to blue: remove blueGreen.colour" -}}
   {{- end -}}
+  {{- if include "warren.isOldImage" . -}}
+    {{- fail "with gitOps.enabled, the hook of every sync would fail with this image: set image.tag to 0.4.0 or later" -}}
+  {{- end -}}
   {{- if not $replicas -}}
     {{- fail "with gitOps.enabled, a stopped cluster would forget its size and could restart with too few nodes: set replicas to at least 1" -}}
   {{- end -}}
