@@ -232,6 +232,20 @@ def restore(options: Namespace) -> None:
         new.helm("uninstall")
 
 
+def reinstall(options: Namespace) -> None:
+    """The manual's commands uninstall without the preStop hook's 60 s, and a new install resumes the cluster."""
+    size = f"--set=replicas={len(RELEASE.pods())}"
+    selector = f"--selector=app.kubernetes.io/instance={RELEASE.name}"
+    RELEASE.kubectl("delete", "statefulset", RELEASE.prefix, "--cascade=orphan")
+    RELEASE.kubectl("delete", "pods,controllerrevisions", selector, "--grace-period=10", "--timeout=50s")
+    RELEASE.helm("uninstall")
+    left = RELEASE.kubectl("get", "all,controllerrevisions", selector, "--output=name")
+    require(not left, f"these objects remain: {left}")
+    RELEASE.helm("install", CHART, "--wait", "--timeout=10m", size, *image_values(options.next_image or options.image))
+    eventually(require_intact)
+    RELEASE.helm("test")
+
+
 def drain(_: Namespace) -> None:
     """Consumes the backlog, which proves that its bodies have survived too."""
     backlog = ("--prefix=backlog", "--predeclared", f"--queues={BACKLOG_QUEUES}", "--producers=0")
@@ -250,6 +264,7 @@ SCENARIOS = (
     lose_zone,
     bare_scale_down,
     broken_cluster_test,
+    reinstall,
     restore,
     drain,
 )
