@@ -242,7 +242,7 @@ fn bindings_and_consumers_are_shown(node: &Node) -> Result<()> {
         ensure!(found[0][field] == NASTY && found[1].is_null(), "{found}");
         let shown = done(node, &line)?;
         ensure!(
-            shown.contains(field) && !shown.contains('\x1b'),
+            shown.contains(&field.replace('_', " ")) && !shown.contains('\x1b'),
             "{shown:?}"
         );
         ends_with(node, &[&line[..], &[narrower, "idle"]].concat(), 1)?;
