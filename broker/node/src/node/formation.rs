@@ -1,6 +1,7 @@
 //! The startup steps of a node that finds its cluster with a shared secret, and the restart of such
 //! a node after its removal.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
@@ -25,6 +26,34 @@ const FORMED_PERIOD: Duration = Duration::from_millis(250);
 /// Peers that start together wait for each other briefly, which is not worth a warning.
 const WARNING_DELAY: Duration = Duration::from_secs(5);
 const WARNING_PERIOD: Duration = Duration::from_secs(60);
+
+/// The reasons for waiting that also occur while a healthy cluster starts.
+const ROUTINE_REASONS: [&str; 4] = [
+    "peer_unreachable",
+    "too_few_nodes",
+    "electing",
+    "cluster_unreachable",
+];
+
+/// The time of the next warning for each reason for waiting.
+#[derive(Default)]
+struct WarningSchedule(BTreeMap<&'static str, Instant>);
+
+impl WarningSchedule {
+    /// Whether to warn now. If so, the next warning for this reason is scheduled.
+    fn take_due(&mut self, reason: &'static str, now: Instant) -> bool {
+        let first = match ROUTINE_REASONS.contains(&reason) {
+            true => now + WARNING_DELAY,
+            false => now,
+        };
+        let next = self.0.entry(reason).or_insert(first);
+        let is_due = *next <= now;
+        if is_due {
+            *next = now + WARNING_PERIOD;
+        }
+        is_due
+    }
+}
 
 /// The state of the data directory, or `None` if it belongs to a member.
 fn origin(config: &Config) -> anyhow::Result<Option<Origin>> {
@@ -84,14 +113,11 @@ async fn run(
             gauge!(WAITING, "reason" => reason).set(u8::from(reason == current));
         }
     };
-    let (began, mut logged) = (Instant::now(), None::<(&str, Instant)>);
+    let mut warnings = WarningSchedule::default();
     let report = |Waiting { reason, text }| {
         show(reason);
-        let is_logged = logged.is_some_and(|it| it.0 == reason && it.1.elapsed() < WARNING_PERIOD);
-        let is_routine = ["peer_unreachable", "too_few_nodes", "electing"].contains(&reason);
-        if !is_logged && (!is_routine || began.elapsed() > WARNING_DELAY) {
+        if warnings.take_due(reason, Instant::now()) {
             tracing::warn!(reason, "not a member of a cluster: {text}");
-            logged = Some((reason, Instant::now()));
         }
         readiness.set(Err(text));
     };
@@ -189,4 +215,22 @@ pub(super) fn restart_removed(was_serving: bool) -> anyhow::Error {
     }
     telemetry::flush();
     anyhow::Error::new(command.exec()).context("cannot restart the removed node")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn routine_reason_is_logged_only_if_it_lasts() {
+        let (mut warnings, began) = (WarningSchedule::default(), Instant::now());
+        let mut is_due =
+            |reason, seconds| warnings.take_due(reason, began + Duration::from_secs(seconds));
+        assert!(is_due("wrong_secret", 0));
+        assert!(!is_due("too_few_nodes", 0));
+        assert!(!is_due("cluster_unreachable", 20));
+        assert!(is_due("cluster_unreachable", 25));
+        assert!(!is_due("cluster_unreachable", 84));
+        assert!(is_due("cluster_unreachable", 85));
+    }
 }
