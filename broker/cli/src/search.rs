@@ -108,6 +108,11 @@ impl Cursor {
             }
             response => response.map_err(refused)?.into_inner(),
         };
+        // The first request skips the messages that were removed before the command began.
+        if self.request.queue_id.is_some() && found.skipped > 0 {
+            let count = found.skipped;
+            eprintln!("warren: warning: retention removed {count} unread messages");
+        }
         self.request.from = found.next;
         self.request.queue_id = Some(found.queue_id);
         self.request.newest = None;
@@ -192,12 +197,6 @@ async fn tail(mut cursor: Cursor, follow: bool) -> Result<()> {
         // The node records an empty poll in its audit log unless the request has `newest`.
         cursor.request.newest = Some(u64::MAX);
         found = cursor.advance().await?;
-        if found.skipped > 0 {
-            eprintln!(
-                "warren: warning: retention removed {} unread messages",
-                found.skipped
-            );
-        }
     }
     Ok(())
 }

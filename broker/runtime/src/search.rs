@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use warren_broker_core::definitions::QueueKind;
 use warren_broker_core::exception::Exception;
 use warren_broker_core::message::head_len;
-use warren_broker_core::shard::effect::WaitingMessage;
+use warren_broker_core::shard::effect::{MessagePage, WaitingMessage};
 use warren_broker_core::shard::stream::{StreamAnswer, StreamRequest};
 use warren_protocol::ReplyCode;
 
@@ -59,6 +59,8 @@ pub struct Search {
 pub struct Found {
     /// The matches, oldest first.
     pub messages: Vec<WaitingMessage>,
+    /// The size of the matches.
+    bytes: usize,
     /// The `from` of the next call. After the end, that call examines only newer messages.
     pub next: u64,
     pub is_at_end: bool,
@@ -74,29 +76,44 @@ pub struct Found {
 }
 
 impl Search {
-    /// Matches messages until the result is full. Returns false if it is.
-    fn examine(&self, messages: &[WaitingMessage], found: &mut Found) -> bool {
-        let limit = self.limit.clamp(1, FOUND_MAX) as usize;
-        let mut bytes: usize = found.messages.iter().map(|it| it.content.len()).sum();
-        for listed in messages {
-            if found.messages.len() >= limit || bytes >= FOUND_BYTES_MAX {
-                return false;
+    fn is_full(&self, found: &Found) -> bool {
+        found.messages.len() >= self.limit.clamp(1, FOUND_MAX) as usize
+            || found.bytes >= FOUND_BYTES_MAX
+    }
+
+    /// Matches the messages of a page until the result is full.
+    fn examine(&self, page: &MessagePage, is_stream: bool, found: &mut Found) {
+        for listed in &page.messages {
+            if self.is_full(found) {
+                return;
+            }
+            if is_stream {
+                // Retention can overtake a search between two pages.
+                found.skipped += listed.id.0.saturating_sub(found.next);
             }
             found.scanned += 1;
-            found.next = listed.id.0 + 1;
+            found.next = found.next.max(listed.id.0) + 1;
             let message = browse::contents(listed);
             if self.criteria.is_empty()
                 || message.as_ref().is_some_and(|it| self.criteria.matches(it))
             {
                 let copy = self.shortened(listed);
-                bytes += copy.content.len();
+                found.bytes += copy.content.len();
                 found.messages.push(copy);
             } else {
                 let is_cut = self.criteria.reads_body() && listed.size > u64::from(SEARCHED_BYTES);
                 found.partly_scanned += u64::from(message.is_none() || is_cut);
             }
         }
-        true
+        let next = page.next.map_or(found.next, |it| it.0);
+        if is_stream {
+            // A page lists a corrupt block as one message, and continues after the block.
+            let unreadable = next.saturating_sub(found.next);
+            found.scanned += unreadable;
+            found.partly_scanned += unreadable;
+        }
+        found.next = next;
+        found.is_at_end = page.next.is_none() && !is_stream;
     }
 
     /// A copy, so that a match does not keep its whole page in memory.
@@ -119,27 +136,36 @@ impl Browser {
     /// # Errors
     /// If the caller may not read the queue, or its leader does not respond.
     pub async fn search(&self, search: Search) -> Result<Found, Exception> {
-        let Ok(_permit) = timeout(PERMIT_WAIT, SEARCHES.acquire()).await else {
-            let text = "too many searches are running on this node; try again later";
-            return Err(Exception::new(ReplyCode::InternalError, text));
-        };
         let event = Event::new("message", "browse").vhost(&self.queue.vhost);
         let event = event.name(self.queue.name.to_text());
-        let is_tail = search.newest.is_some();
-        if !is_tail {
-            audit::describe(event.clone());
+        if search.newest.is_none() {
+            audit::describe(event);
+            return self.find(search).await;
         }
+        // A live tail polls, so it is recorded only if it returns messages or is refused.
+        let found = self.find(search).await;
+        let is_recorded = match &found {
+            Ok(found) => !found.messages.is_empty(),
+            Err(exception) => exception.code == ReplyCode::AccessRefused,
+        };
+        if is_recorded {
+            audit::describe(event);
+        }
+        found
+    }
+
+    async fn find(&self, search: Search) -> Result<Found, Exception> {
         let mut found = Found {
             next: search.from,
             ..Found::default()
         };
         let end = self.place_in_stream(&search, &mut found).await?;
-        let mut found = self.scan(Arc::new(search), end, found).await?;
-        // A live tail polls, so it is recorded only when it returns messages.
-        if is_tail && !found.messages.is_empty() {
-            audit::describe(event);
+        // A live tail takes no permit while its stream is idle or has no leader.
+        if end.is_none_or(|end| found.next < end) {
+            found = self.scan(Arc::new(search), end, found).await?;
         }
         if let Some(end) = end {
+            found.is_at_end = found.next >= end;
             found.remaining = Some(end.saturating_sub(found.next));
         } else {
             let view = self.broker.view(ViewScope::QUEUES).await;
@@ -185,6 +211,10 @@ impl Browser {
         end: Option<u64>,
         mut found: Found,
     ) -> Result<Found, Exception> {
+        let Ok(_permit) = timeout(PERMIT_WAIT, SEARCHES.acquire()).await else {
+            let text = "too many searches are running on this node; try again later";
+            return Err(Exception::new(ReplyCode::InternalError, text));
+        };
         let began = Instant::now();
         let body_bytes = match search.criteria.reads_body() {
             true => SEARCHED_BYTES,
@@ -197,32 +227,64 @@ impl Browser {
         let is_past = |next: u64| end.is_some_and(|end| next >= end);
         for _ in 0..PAGES_MAX {
             let is_spent = found.scanned >= SCANNED_MAX || began.elapsed() >= TIME_MAX;
-            if is_spent || is_past(found.next) {
+            if is_spent || search.is_full(&found) || is_past(found.next) {
                 break;
             }
             let wanted = end.map_or(page_messages, |end| page_messages.min(end - found.next));
             let page = self.page(found.next, wanted as u32, body_bytes).await?;
             let (next, search) = (page.next, Arc::clone(&search));
             let matching = background::spawn(move || {
-                let is_whole = search.examine(&page.messages, &mut found);
-                (
-                    is_whole,
-                    found.messages.len() >= search.limit.max(1) as usize,
-                    found,
-                )
+                search.examine(&page, end.is_some(), &mut found);
+                found
             });
             let aborted = |_| Exception::new(ReplyCode::InternalError, "the search was aborted");
-            let (is_whole, is_full, result) = matching.await.map_err(aborted)?;
-            found = result;
-            if is_whole {
-                found.next = next.map_or(found.next, |it| it.0);
-                found.is_at_end = next.is_none() && end.is_none();
-            }
-            if !is_whole || is_full || next.is_none() {
+            found = matching.await.map_err(aborted)?;
+            if next.is_none() {
                 break;
             }
         }
-        found.is_at_end |= is_past(found.next);
         Ok(found)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_broker_core::ids::MessageId;
+
+    use super::*;
+
+    #[test]
+    fn stream_search_counts_every_message_that_is_corrupt_or_was_removed() {
+        let search = Search {
+            criteria: Criteria::new(Some("x"), (None, None), None).expect("are valid"),
+            from: 0,
+            newest: None,
+            limit: 10,
+            body_bytes: 0,
+        };
+        let corrupt = WaitingMessage {
+            id: MessageId(100),
+            due: None,
+            stored: None,
+            size: 0,
+            names: None,
+            content: Bytes::new(),
+        };
+        let page = MessagePage {
+            messages: vec![corrupt],
+            next: Some(MessageId(150)),
+        };
+        // The gaps in the ids of a queue are consumed messages.
+        for (is_stream, next, skipped, unread) in
+            [(true, 90, 10, 50), (true, 120, 0, 30), (false, 90, 0, 1)]
+        {
+            let mut found = Found {
+                next,
+                ..Found::default()
+            };
+            search.examine(&page, is_stream, &mut found);
+            assert_eq!((found.skipped, found.partly_scanned), (skipped, unread));
+            assert_eq!((found.scanned, found.next), (unread, 150));
+        }
     }
 }

@@ -48,7 +48,7 @@ impl Criteria {
         Ok(Self {
             text: text.filter(|it| !it.is_empty()).map(lower_case),
             header: header.map(|name| (name.to_owned(), header_value.map(str::to_owned))),
-            routing_key: routing_key.map(|it| it.split('.').map(str::to_owned).collect()),
+            routing_key: routing_key.map(|it| words(it).map(str::to_owned).collect()),
         })
     }
 
@@ -96,7 +96,10 @@ impl Criteria {
 fn lower_case(text: &str) -> String {
     match text.is_ascii() {
         true => text.to_ascii_lowercase(),
-        false => text.chars().flat_map(char::to_lowercase).collect(),
+        false => {
+            let lower = text.chars().flat_map(char::to_lowercase);
+            lower.map(|it| if it == 'ς' { 'σ' } else { it }).collect()
+        }
     }
 }
 
@@ -111,9 +114,14 @@ fn any_text(value: &Value, test: &dyn Fn(&str) -> bool) -> bool {
     }
 }
 
+/// As in a topic exchange, an empty key has no words.
+fn words(key: &str) -> impl Iterator<Item = &str> {
+    key.split('.').filter(move |_| !key.is_empty())
+}
+
 /// As in a topic binding, `*` matches one word, and `#` any number of words.
 fn matches_topic(pattern: &[String], key: &str) -> bool {
-    let words = Vec::from_iter(key.split('.'));
+    let words = Vec::from_iter(words(key));
     // `reached[n]` says whether the pattern so far matches the first `n` words.
     let mut reached = vec![false; words.len() + 1];
     reached[0] = true;
@@ -208,5 +216,22 @@ mod tests {
         let long = "x".repeat(TEXT_BYTES_MAX + 1);
         assert!(Criteria::new(Some(&long), (None, None), None).is_err());
         assert!(Criteria::new(None, (None, Some("value")), None).is_err());
+    }
+
+    #[test]
+    fn empty_routing_key_has_no_words() {
+        let message = Message {
+            routing_key: Bytes::new(),
+            ..message()
+        };
+        for (pattern, expected) in [("", true), ("#", true), ("*", false)] {
+            let criteria = Criteria::new(None, (None, None), Some(pattern)).expect("are valid");
+            assert_eq!(criteria.matches(&message), expected, "{pattern}");
+        }
+    }
+
+    #[test]
+    fn final_sigma_matches_its_capital() {
+        assert_eq!(lower_case("ΟΔΟΣ"), lower_case("οδος"));
     }
 }
