@@ -81,6 +81,7 @@ impl Policies for Service {
             applies: totals.applies,
             overridden: totals.overridden,
             released: totals.released,
+            unsuited: totals.unsuited,
             dropped: totals.dropped,
             dead_lettered: totals.dead_lettered,
             estimated: totals.is_estimate,

@@ -50,7 +50,7 @@ impl Service {
         view: impl Future<Output = Arc<View>>,
         vhost: Option<String>,
         choose: impl FnOnce(&View) -> Vec<T> + Send + 'static,
-        page: fn(&View, &mut std::vec::IntoIter<T>) -> P,
+        page: impl Fn(&View, &mut std::vec::IntoIter<T>) -> P + Send + 'static,
     ) -> Result<Response<Answers<P>>, Status> {
         if let Some(name) = vhost.filter(|name| self.broker.topology().vhost(name).is_none()) {
             return Err(Status::not_found(format!("no vhost '{name}'")));
@@ -61,11 +61,11 @@ impl Service {
         })?;
         let view = view.await;
         // The permit moves into the background work, which continues if the caller disconnects.
-        let choose = move || (choose(&view).into_iter(), view, permit);
+        let choose = move || (choose(&view).into_iter(), view, page, permit);
         let left = background::spawn(choose).await.map_err(shutting_down)?;
         let pages = stream::try_unfold(left, move |mut left| async move {
             let next = background::spawn(move || {
-                let (rows, view, _permit) = &mut left;
+                let (rows, view, page, _permit) = &mut left;
                 let page = (rows.len() > 0).then(|| page(view, rows))?;
                 Some((page, left))
             });
@@ -106,9 +106,11 @@ impl Statistics for Service {
             }
         };
         let choose = move |view: &View| queues(view, &request);
-        self.list(view, vhost, choose, |view, rows| {
+        let problems = self.broker.queue_problems();
+        self.list(view, vhost, choose, move |view, rows| {
             let rows = rows.take(PAGE_ROWS);
-            let queues = rows.map(|(vhost, queue)| statistics_convert::queue(view, &vhost, &queue));
+            let queues = rows
+                .map(|(vhost, queue)| statistics_convert::queue(view, &problems, &vhost, &queue));
             proto::ListQueueStatusResponse {
                 queues: queues.collect(),
             }

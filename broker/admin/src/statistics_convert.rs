@@ -7,6 +7,7 @@ use warren_broker_core::topology::{Queue, Vhost};
 
 use super::lists;
 use warren_api::admin_v1 as proto;
+use warren_runtime::broker::health::QueueProblems;
 use warren_runtime::broker::statistics::history::{Figure, Series};
 use warren_runtime::broker::statistics::report::{Channel, Connection};
 use warren_runtime::broker::statistics::{NodeView, Subject, View};
@@ -86,7 +87,12 @@ pub(super) fn queue_rates(view: &View, queue: &Queue) -> proto::MessageRates {
     rates(|figures| view.rate(Subject::Queues, key, figures))
 }
 
-pub(super) fn queue(view: &View, vhost: &Vhost, queue: &Queue) -> proto::QueueStatus {
+pub(super) fn queue(
+    view: &View,
+    problems: &QueueProblems,
+    vhost: &Vhost,
+    queue: &Queue,
+) -> proto::QueueStatus {
     let (levels, shard) = (view.levels(queue), queue.row.shard);
     let counts = levels.map(|it| proto::QueueCounts {
         ready: it.ready,
@@ -102,6 +108,9 @@ pub(super) fn queue(view: &View, vhost: &Vhost, queue: &Queue) -> proto::QueueSt
             messages,
         });
     proto::QueueStatus {
+        problem: problems
+            .most_urgent(view, queue)
+            .map(|it| it.name().to_owned()),
         discards: discards.collect(),
         discards_complete: view.has_all_discards(),
         vhost: vhost.name().to_string(),

@@ -1,5 +1,7 @@
 //! `--dry-run` of `warren policy set` and `warren policy clear`.
 
+use std::io;
+
 use anyhow::bail;
 use serde_json::{Value, json};
 use tonic::Code;
@@ -44,11 +46,19 @@ impl Flags {
             Err(status) => return Err(policy_refused(status, &definition, is_operator)),
             Ok(response) => response.into_inner(),
         };
-        match is_json {
-            true => output::json(&as_json(&preview))?,
-            false => output::lines(lines(&preview))?,
-        }
-        Ok(if may_remove(&preview) { EXIT_NO } else { 0 })
+        let printed = match is_json {
+            true => output::json(&as_json(&preview)),
+            false => output::lines(lines(&preview)),
+        };
+        Ok(exit_code(&preview, printed)?)
+    }
+}
+
+/// A closed pipe normally means success, but it must not hide a loss.
+fn exit_code(preview: &proto::PreviewPolicyResponse, printed: io::Result<()>) -> io::Result<i32> {
+    match may_remove(preview) {
+        true => Ok(EXIT_NO),
+        false => printed.map(|()| 0),
     }
 }
 
@@ -156,6 +166,8 @@ fn summary(it: &proto::PreviewPolicyResponse) -> Vec<String> {
             format!("Another policy has precedence for {}.", queues(it.overridden))),
         (it.released > 0,
             format!("The policy would no longer apply to {}.", queues(it.released))),
+        (it.unsuited > 0, format!("{} would ignore it, because of a key for another queue type.",
+            counted(it.unsuited, "matching queue"))),
         (it.dropped > 0, format!("It would drop {} immediately.", messages(it.dropped))),
         (it.dead_lettered > 0,
             format!("It would dead-letter {} immediately.", messages(it.dead_lettered))),
@@ -201,6 +213,7 @@ fn as_json(it: &proto::PreviewPolicyResponse) -> Value {
         "applies": it.applies,
         "overridden": it.overridden,
         "released": it.released,
+        "unsuited": it.unsuited,
         "dropped": it.dropped,
         "dead_lettered": it.dead_lettered,
         "estimated": it.estimated,
@@ -242,7 +255,8 @@ mod tests {
             !text.contains("No message") && !text.contains('\x1b'),
             "{text}"
         );
-        assert!(may_remove(&preview));
+        let closed = Err(io::ErrorKind::BrokenPipe.into());
+        assert_eq!(exit_code(&preview, closed).ok(), Some(EXIT_NO));
 
         preview.unknown_queues = 0;
         assert!(lines(&preview).join("\n").contains("No message"));

@@ -132,6 +132,7 @@ pub(super) fn queue_json(status: &proto::QueueStatus) -> Value {
         "name": lossy(&it.name),
         "type": it.kind,
         "state": it.counts.map_or("down", |_| "running"),
+        "problem": status.problem,
         "durable": it.durable,
         "auto_delete": it.auto_delete,
         "exclusive": it.exclusive,

@@ -150,7 +150,10 @@ impl Row for proto::QueueStatus {
                 Some(counts) => counts.map(|it| it.to_string()),
                 None => ["?"; 3].map(String::from),
             };
-            let [publish, deliver, ack] = [rates.publish, rates.deliver, rates.ack].map(rate);
+            let [publish, deliver, ack] = match counts {
+                Some(_) => [rates.publish, rates.deliver, rates.ack].map(rate),
+                None => ["?"; 3].map(String::from),
+            };
             [
                 ready,
                 unacked,
@@ -402,5 +405,16 @@ impl Row for proto::NodeUsage {
             false => [it.name.as_str(), "silent", "", "", "", "", ""].map(String::from),
         });
         output::table_lines(head, rows)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rates_of_a_queue_without_a_leader_are_unknown() {
+        let lines = Row::lines(&[proto::QueueStatus::default()]);
+        assert!(lines[1].split_whitespace().eq(["?"; 6]), "{lines:?}");
     }
 }

@@ -16,7 +16,7 @@ use super::call::Call;
 use super::error::Error;
 use super::route::Schema::{self, Boolean, Integer};
 use warren_runtime::broker::events;
-use warren_runtime::broker::health::Health;
+use warren_runtime::broker::health::QueueProblems;
 use warren_runtime::broker::statistics::history::{
     Figure, Key, PERIOD_MILLIS, Past, Range, SAMPLES_MAX,
 };
@@ -111,7 +111,7 @@ const PERMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The cluster's statistics, and the parts that a request has selected.
 pub(super) struct Figures {
     pub(super) view: Arc<View>,
-    pub(super) health: Option<Arc<Health>>,
+    pub(super) problems: QueueProblems,
     /// False if the query has `disable_stats`.
     pub(super) are_wanted: bool,
     /// True if the query has `enable_queue_totals`.
@@ -153,8 +153,8 @@ impl Figures {
             None => Past::default(),
         };
         Ok(Arc::new(Self {
+            problems: call.broker.queue_problems(),
             view,
-            health: call.broker.last_health(),
             are_wanted: !call.flag("disable_stats"),
             has_totals: call.flag("enable_queue_totals"),
             subject,

@@ -7,6 +7,7 @@
 //! - A number that cannot be determined is reported as unknown.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -19,8 +20,8 @@ use warren_broker_core::definitions::{ParameterRow, PolicyKey, PolicyKind, Polic
 use warren_broker_core::interchange::parameter_to_json;
 use warren_broker_core::operations::{Actor, Answer, Operation, Refusal, policies};
 use warren_broker_core::shard::stream::{Start, StreamAnswer, StreamRequest};
-use warren_broker_core::topology::Topology;
 use warren_broker_core::topology::policy_change::{Backlog, PolicyChange, QueueImpact, Relation};
+use warren_broker_core::topology::{Queue, Topology};
 use warren_cluster_core::ids::ShardId;
 use warren_protocol::FieldValue;
 
@@ -57,6 +58,8 @@ pub struct Totals {
     pub applies: u64,
     pub overridden: u64,
     pub released: u64,
+    /// The matching queues that ignore the policy, because their type lacks one of its keys.
+    pub unsuited: u64,
     /// The messages that are lost or dead-lettered immediately.
     pub dropped: u64,
     pub dead_lettered: u64,
@@ -110,7 +113,19 @@ impl Totals {
 }
 
 fn is_unknown(impact: &QueueImpact) -> bool {
-    impact.removed.is_none() || (impact.expires() && impact.ready.is_none())
+    impact.removed.is_none()
+        || impact.dropped().is_none()
+        || (impact.expires() && impact.ready.is_none())
+}
+
+fn backlog(view: &View, queue: &Queue) -> Option<Backlog> {
+    view.levels(queue).map(|it| Backlog {
+        ready: it.ready,
+        ready_bytes: it.bytes.saturating_sub(it.unacked_bytes()),
+        awaiting_retry: it.awaiting_retry,
+        dead: it.dead,
+        consumers: it.consumers,
+    })
 }
 
 /// A preview in progress.
@@ -150,19 +165,20 @@ impl Survey {
         let (vhost, began) = (self.change.vhost().clone(), Instant::now());
         self.totals.unchecked = (vhost.queues().len() + vhost.exchanges().len()) as u64;
         let has_time = || began.elapsed() < MATCHING_TIME_MAX;
+        let mut targets = BTreeMap::new();
         for queue in vhost.queues().take_while(|_| has_time()) {
             self.totals.unchecked -= 1;
-            let backlog = || {
-                view.levels(queue).map(|it| Backlog {
-                    ready: it.ready,
-                    ready_bytes: it.bytes.saturating_sub(it.unacked_bytes()),
-                    awaiting_retry: it.awaiting_retry,
-                    consumers: it.consumers,
-                })
-            };
-            let Some(mut impact) = self.change.impact(queue, backlog) else {
+            self.totals.unsuited += u64::from(self.change.is_unsuited(queue));
+            let Some(mut impact) = self.change.impact(queue, || backlog(view, queue)) else {
                 continue;
             };
+            if let Some(target) = &impact.limited_target {
+                let filled = targets.entry(target.id());
+                let filled = filled.or_insert_with(|| backlog(view, target));
+                let source = backlog(view, queue);
+                self.change
+                    .fill_target(&mut impact, source, filled.as_mut());
+            }
             if impact.uncounted_age.is_some() {
                 if self.streams.len() < STREAMS_MAX {
                     self.streams.push(impact);

@@ -3,8 +3,8 @@
 //!
 //! Invariants:
 //! - Each queue receives the options of the newest definitions.
-//! - A further change starts a new pass, so that undoing a mistake first reaches the queues that the
-//!   mistake has reached.
+//! - A further change starts a new pass, so that undoing a mistake first reaches the queues that
+//!   the mistake has reached.
 //! - One interrupted pass continues, so that frequent changes cannot keep the last queues waiting.
 
 use std::collections::{BTreeMap, BTreeSet};

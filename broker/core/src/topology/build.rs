@@ -430,6 +430,11 @@ impl Vhost {
         let policies = Arc::make_mut(&mut self.policies);
         policies.put(key.kind, key.name, row, step.change.version);
         self.track_refusing(None, None);
+        self.update_alternates(step.serial);
+    }
+
+    /// Gives each exchange the alternate exchange of its current policy.
+    pub(super) fn update_alternates(&mut self, serial: u64) {
         let exchanges = self.exchanges.values();
         let changed = exchanges.filter_map(|exchange| {
             let by_policy = self.alternate_by_policy(&exchange.name);
@@ -439,7 +444,7 @@ impl Vhost {
             if let Some(exchange) = self.exchanges.get_mut(&name) {
                 let exchange = Arc::make_mut(exchange);
                 exchange.by_policy = by_policy;
-                exchange.generation = step.serial;
+                exchange.generation = serial;
             }
         }
     }

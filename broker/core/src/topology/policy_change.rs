@@ -6,22 +6,19 @@
 //! Invariant: the copy never leaves this module, and nothing calls [`Vhost::intake`] on it. Both
 //! topologies share their queues, so that call would cache a policy that does not exist.
 
+mod dead_letters;
 mod warning;
 
 use std::sync::Arc;
 
 use warren_cluster_core::rows::Version;
-use warren_protocol::{FieldValue, Properties};
+use warren_protocol::FieldValue;
 
 pub use self::warning::Warning;
-use super::{Exchange, Policy, Queue, RouteBuffer, Topology, Vhost};
+use super::{Exchange, Policy, Queue, Topology, Vhost};
 use crate::definitions::{
-    DeadLetterTarget, DestinationKind, ExchangeKind, Overflow, PolicyKey, PolicyKind, PolicyRow,
-    QueueOptions, Retention, policy_settings,
+    Overflow, PolicyKey, PolicyKind, PolicyRow, QueueOptions, Retention, policy_settings,
 };
-
-/// The number of a dead letter exchange's queues that are checked for length limits.
-const TARGETS_MAX: usize = 16;
 
 /// A change of one policy that has not been made.
 pub struct PolicyChange {
@@ -47,6 +44,8 @@ pub struct Backlog {
     pub ready_bytes: u64,
     /// The part of `ready` that waits for a delayed retry. A length limit does not remove it.
     pub awaiting_retry: u64,
+    /// Pending dead letters, which are not part of `ready`.
+    pub dead: u64,
     pub consumers: u32,
 }
 
@@ -80,7 +79,14 @@ pub struct QueueImpact {
     pub ready: Option<u64>,
     /// The messages that leave the queue immediately, or `None` if that is unknown.
     pub removed: Option<u64>,
-    /// `removed` assumes that all messages have the average size.
+    /// The pending dead letters that the queue stops keeping, or `None` if that is unknown.
+    pub abandoned: Option<u64>,
+    /// A queue that receives the removed messages, and loses those beyond its own length limit. The
+    /// caller passes its contents to [`PolicyChange::fill_target`], which sets `displaced`.
+    pub limited_target: Option<Arc<Queue>>,
+    pub displaced: Option<u64>,
+    /// `removed` assumes that all messages have the average size, or `abandoned` that none of the
+    /// dead letters is routable.
     pub is_estimate: bool,
     /// The removed messages go to another queue. Otherwise they are lost.
     pub is_dead_lettered: bool,
@@ -102,9 +108,9 @@ impl QueueImpact {
     #[must_use]
     pub fn dropped(&self) -> Option<u64> {
         if self.is_dead_lettered {
-            Some(0)
+            Some(self.abandoned? + self.displaced?)
         } else {
-            self.removed
+            Some(self.removed? + self.abandoned?)
         }
     }
 
@@ -159,32 +165,6 @@ impl Side {
             .policy_position(kind, &queue.name, queue.row.kind)?;
         self.vhost.policies.at(at).cloned()
     }
-
-    /// Some of the queues that dead letters can reach, or `None` if no dead letter can be routed.
-    fn targets(&self, target: &DeadLetterTarget) -> Option<Vec<&Arc<Queue>>> {
-        let exchange = self.vhost.exchange(&target.exchange)?;
-        let has_alternate = exchange.row.alternate().is_some()
-            || self.vhost.alternate_by_policy(&exchange.name).is_some();
-        let routes_by_key = matches!(
-            exchange.row.kind,
-            ExchangeKind::Direct | ExchangeKind::Topic
-        );
-        if let Some(key) = target.routing_key.as_deref().filter(|_| routes_by_key) {
-            let mut route = RouteBuffer::new(0);
-            self.vhost
-                .route(exchange, key, Properties::EMPTY, &mut route)
-                .ok()?;
-            let found = route.destinations().iter().take(TARGETS_MAX);
-            let queues = Vec::from_iter(found.filter_map(|it| self.topology.queue(it.queue)));
-            return (has_alternate || !queues.is_empty()).then_some(queues);
-        }
-        // The route depends on each message, so any bound queue can be a target.
-        let bindings = || self.vhost.bindings_of_source(&exchange.name);
-        let to_queues = bindings().take(TARGETS_MAX);
-        let to_queues = to_queues.filter(|it| it.destination_kind == DestinationKind::Queue);
-        let queues = Vec::from_iter(to_queues.filter_map(|it| self.vhost.queue(&it.destination)));
-        (has_alternate || exchange.is_default() || bindings().next().is_some()).then_some(queues)
-    }
 }
 
 impl PolicyChange {
@@ -195,6 +175,7 @@ impl PolicyChange {
         let vhost = Arc::clone(topology.vhost(key.vhost)?);
         let mut changed = Vhost::clone(&vhost);
         Arc::make_mut(&mut changed.policies).put(key.kind, key.name, row, Version(0));
+        changed.update_alternates(topology.serial());
         let (changed, mut after) = (Arc::new(changed), topology.clone());
         after
             .vhosts
@@ -241,6 +222,9 @@ impl PolicyChange {
             policies,
             ready: backlog.map(|it| it.ready),
             removed: Some(0),
+            abandoned: Some(0),
+            limited_target: None,
+            displaced: Some(0),
             is_estimate: false,
             is_dead_lettered: false,
             uncounted_age: None,
@@ -263,8 +247,30 @@ impl PolicyChange {
             limit_length(&mut impact, [&before, &after], backlog);
             warn_of_later_losses(&mut impact, [&before, &after], backlog);
             self.follow_dead_letters(&mut impact, [&before, &after]);
+            self.abandon_dead_letters(&mut impact, [&before, &after], backlog);
         }
         Some(impact)
+    }
+
+    /// A queue discards its unroutable dead letters when it loses the `at-least-once` strategy.
+    fn abandon_dead_letters(
+        &self,
+        impact: &mut QueueImpact,
+        options: [&QueueOptions; 2],
+        backlog: Option<Backlog>,
+    ) {
+        let targets = options.map(|it| it.dead_letters.as_ref());
+        if targets.map(|it| it.is_some_and(|it| it.at_least_once)) != [true, false] {
+            return;
+        }
+        impact.warnings.push(Warning::AtMostOnce);
+        // The leader tries the former target and the new one.
+        let targets = targets.into_iter().flatten();
+        let routes = Vec::from_iter(targets.filter_map(|it| self.after.targets(it)));
+        if !routes.iter().any(|it| it.is_certain) {
+            impact.abandoned = backlog.map(|it| it.dead);
+            impact.is_estimate |= !routes.is_empty() && impact.abandoned > Some(0);
+        }
     }
 
     fn follow_dead_letters(&self, impact: &mut QueueImpact, [before, after]: [&QueueOptions; 2]) {
@@ -284,6 +290,7 @@ impl PolicyChange {
             }
             return;
         };
+        let (is_certain, targets) = (targets.is_certain, targets.queues);
         let is_self = |it: &&Arc<Queue>| it.id() == impact.queue.id();
         // A message that was published to the default exchange has the queue's name as its key.
         let returns = target.exchange.is_empty() && target.routing_key.is_none();
@@ -295,7 +302,19 @@ impl PolicyChange {
         if impact.removed == Some(0) {
             return;
         }
+        if !is_certain {
+            let warning = Warning::RouteDependsOnMessage { exchange };
+            impact.warnings.push(warning);
+        }
         let id = impact.queue.id();
+        let expiring = targets.iter().find(|it| {
+            let has_ttl = self.after.topology.options(it).message_ttl.is_some();
+            it.id() != id && has_ttl && self.after.loses_overflow(it, &impact.queue)
+        });
+        let warning = expiring.map(|it| Warning::TargetHasTtl {
+            queue: it.name.to_text(),
+        });
+        impact.warnings.extend(warning);
         let limited = targets.iter().find(|it| {
             let options = self.after.topology.options(it);
             let has_limit = options.max_length.is_some() || options.max_length_bytes.is_some();
@@ -305,6 +324,37 @@ impl PolicyChange {
             queue: it.name.to_text(),
         });
         impact.warnings.extend(warning);
+        let losing = limited.filter(|it| self.after.loses_overflow(it, &impact.queue));
+        impact.limited_target = losing.map(|it| Arc::clone(it));
+    }
+
+    /// Adds the dead letters of a queue to the backlog of its limited target, and counts the
+    /// messages that the target then loses. Queues with the same target share that backlog.
+    pub fn fill_target(
+        &self,
+        impact: &mut QueueImpact,
+        source: Option<Backlog>,
+        target: Option<&mut Backlog>,
+    ) {
+        let Some(queue) = impact.limited_target.take() else {
+            return;
+        };
+        let (Some(removed), Some(source), Some(target)) = (impact.removed, source, target) else {
+            impact.displaced = None;
+            return;
+        };
+        let options = self.after.topology.options(&queue);
+        let excess = |it: Backlog| {
+            let by_count = options.max_length.map(|max| it.ready.saturating_sub(max));
+            let by_size = options.max_length_bytes.map(|max| beyond_bytes(it, max));
+            by_count.max(by_size).unwrap_or(0)
+        };
+        let before = excess(*target);
+        target.ready += removed;
+        target.ready_bytes += removed * (source.ready_bytes / source.ready.max(1));
+        impact.displaced = Some(excess(*target).saturating_sub(before));
+        // The target's consumers may take some of the messages in time.
+        impact.is_estimate |= impact.displaced > Some(0);
     }
 
     /// The queue's settings whose effective values change, in the order of their keys.
@@ -321,6 +371,17 @@ impl PolicyChange {
             after: after.get(key).and_then(|it| it.value.clone()),
         });
         changes.filter(|it| it.before != it.after).collect()
+    }
+
+    /// Whether the policy matches the queue, but has a key that the queue's type does not support.
+    #[must_use]
+    pub fn is_unsuited(&self, queue: &Queue) -> bool {
+        self.after.policy.as_ref().is_some_and(|it| {
+            it.row.apply_to.takes_queue(queue.row.kind)
+                && !policy_settings::suits(&it.row.definition, queue.row.kind)
+                && !queue.is_own()
+                && it.pattern.matches(&queue.name)
+        })
     }
 
     /// Whether the policy applies to the exchange after the change.

@@ -18,7 +18,7 @@ use super::health::failed;
 use super::queue_discards::QueueDiscards;
 use crate::answer::{self, Answer, blocking};
 use crate::call::Call;
-use crate::described::Described;
+use crate::described::{Described, described};
 use crate::error::Error;
 use crate::figures::{
     DELIVERIES, ENQUEUES, Figures, GarbageCollection, LENGTHS, MessageStats, OPTIONS, entries,
@@ -28,10 +28,18 @@ use crate::names;
 use crate::route::Needs::Management;
 use crate::route::Schema::{Any, Boolean, Integer, List, Map, Object, Optional, Text};
 use crate::route::{Route, Schema};
-use warren_runtime::broker::health::{Impact, ShardState};
+use warren_runtime::broker::health::{Impact, Severity, ShardState};
 use warren_runtime::broker::statistics::history::{self, Series};
 use warren_runtime::broker::statistics::queue_index::{Indexed, QueueIndex};
 use warren_runtime::broker::statistics::{ConsumerView, NodeView, Subject, View, ViewScope};
+
+described! {
+    struct QueueProblem {
+        kind: &'static str,
+        severity: &'static str = Severity::NAMES,
+        title: &'static str,
+    }
+}
 
 const QUEUE: Schema = Object(
     "Queue",
@@ -49,6 +57,7 @@ const QUEUE: Schema = Object(
             "health",
             Optional(&Schema::Choice(&["reduced_redundancy", "unavailable"])),
         ),
+        ("problem", Optional(&QueueProblem::SCHEMA)),
         ("policy", Optional(&Text)),
         ("operator_policy", Optional(&Text)),
         ("effective_policy_definition", Map),
@@ -283,12 +292,21 @@ impl QueueRow {
 
     /// The impact of a fault of the queue's shard, according to the latest assessment.
     fn health(&self) -> Option<&'static str> {
-        let health = self.figures().health.as_ref()?;
-        match health.shards.get(&self.queue.row.shard)? {
+        match self.figures().problems.shard_state(&self.queue)? {
             ShardState::Degraded => Some(Impact::ReducedRedundancy.name()),
             ShardState::Unavailable => Some(Impact::Unavailable.name()),
             ShardState::Healthy | ShardState::Moving | ShardState::Electing => None,
         }
+    }
+
+    fn problem(&self) -> Option<QueueProblem> {
+        let figures = self.figures();
+        let kind = figures.problems.most_urgent(&figures.view, &self.queue)?;
+        Some(QueueProblem {
+            kind: kind.name(),
+            severity: kind.severity().name(),
+            title: kind.title(),
+        })
     }
 
     fn message_stats<'a>(&'a self, series: &'a [history::Key]) -> MessageStats<'a> {
@@ -317,6 +335,9 @@ impl QueueRow {
         );
         if let Some(health) = self.health() {
             entries!(map, "health" => health);
+        }
+        if let Some(problem) = self.problem() {
+            entries!(map, "problem" => problem);
         }
         if let Some(encoded) = names::encoded(&queue.name) {
             entries!(map, "name_encoded" => encoded);

@@ -24,6 +24,8 @@ macro_rules! checks {
 checks! {
     NODE_UNCHECKED "node-unchecked" "" ERROR
         "Start or upgrade the node, or remove it with `warren node remove`, and check again.";
+    NODE_RESTARTING "node-restarting" "" WARNING
+        "Do not stop another node. Check again when the node is running.";
 
     RELEASE_BUILD "release-build" "machines" WARNING
         "Run a release build on Linux.";
@@ -95,6 +97,8 @@ checks! {
 
     CLUSTER_HEALTH "cluster-health" "operations" ERROR
         "Run `warren cluster status`, and follow its advice.";
+    CATCHING_UP "catching-up" "operations" WARNING
+        "Wait until `warren cluster check --redundancy` passes.";
     MESSAGE_FLOW "message-flow" "operations" WARNING
         "Run `warren problem list`, and follow its advice or mute the problem.";
     VERSIONS "versions" "operations" WARNING

@@ -3,7 +3,8 @@
 //! Each node reports `facts` about its own host, and the called node judges them. The current
 //! health is not judged here, but comes from [`crate::broker::health`].
 //!
-//! Invariant: a node that reports nothing causes an error, so a gate never passes for lack of data.
+//! Invariant: a node that reports nothing causes an error, or a warning while it restarts. A strict
+//! gate therefore never passes for lack of data.
 
 mod checks;
 mod definitions;
@@ -66,13 +67,12 @@ pub fn serve(broker: &Arc<Broker>, cluster: &Cluster) {
 /// Runs all checks. The findings are sorted by subject.
 pub async fn examine(broker: &Arc<Broker>) -> Result<Vec<Finding>, Status> {
     let (cluster, mut findings) = (crate::cluster::of(broker)?, Findings::default());
-    let (view, health) = tokio::join!(
-        broker.fresh_view(ViewScope::CONNECTIONS),
-        broker.decided_health(Freshness::Current, Assurance::Redundancy)
-    );
-    let (health, directory) = (health?, cluster.directory());
-    let (mut reported, mut other_zones) = (Vec::new(), Vec::new());
+    let view = broker.fresh_view(ViewScope::CONNECTIONS).await;
     let reports = join_all(view.nodes.iter().map(|it| report(&cluster, it))).await;
+    // The health comes last, so that it explains a node that has stopped meanwhile.
+    let health = broker.decided_health(Freshness::Current, Assurance::Redundancy);
+    let (health, directory) = (health.await?, cluster.directory());
+    let (mut reported, mut other_zones) = (Vec::new(), Vec::new());
     for (node, report) in view.nodes.iter().zip(reports) {
         match report {
             Ok(report) => reported.push(report),
@@ -80,7 +80,11 @@ pub async fn examine(broker: &Arc<Broker>) -> Result<Vec<Finding>, Status> {
                 let row = directory.nodes.get(&node.id);
                 other_zones.push(row.map_or("", |it| it.value.zone.as_str()));
                 if !is_joining_or_leaving(&health, node) {
-                    findings.add(checks::NODE_UNCHECKED, &node.name, cause);
+                    let check = match health.restarting.contains(&node.id) {
+                        true => checks::NODE_RESTARTING,
+                        false => checks::NODE_UNCHECKED,
+                    };
+                    findings.add(check, &node.name, cause);
                 }
             }
         }
@@ -110,7 +114,11 @@ fn is_joining_or_leaving(health: &Health, node: &NodeView) -> bool {
 
 fn add_health(health: &Health, findings: &mut Findings) {
     for problem in health.list(|_, _| true).problems {
+        let node = problem.object.node;
+        let is_restarting = node.is_some_and(|it| health.restarting.contains(&it));
         let check = match problem.kind {
+            Kind::NodeUnreachable if is_restarting => checks::NODE_RESTARTING,
+            Kind::ReplicasLagging if is_restarting => checks::CATCHING_UP,
             kind if kind.is_cluster_fault() => checks::CLUSTER_HEALTH,
             Kind::QueueUnavailable => continue,
             // The checklist has its own checks of backups and of nodes that do not report.

@@ -26,8 +26,14 @@ pub(super) fn check(nodes: &[Node], other_zones: &[&str], now_ms: u64, findings:
         findings.add(checks::NODE_COUNT, "", message);
     }
     check_spread(nodes, other_zones, findings);
-    check_backups(nodes, now_ms, findings);
+    // The newest backup may be on the disk of a node that has not reported.
+    if other_zones.is_empty() || !nodes.iter().any(|it| it.facts.has_backups_on_node) {
+        check_newest_backup(nodes, now_ms, findings);
+    }
     for node in nodes {
+        if let Some(fault) = &node.facts.backups.fault {
+            findings.add(checks::BACKUP, &node.name, fault);
+        }
         check_machine(node, findings);
         check_settings(node, findings);
         check_security(node, now_ms, findings);
@@ -62,7 +68,7 @@ fn check_spread(nodes: &[Node], other_zones: &[&str], findings: &mut Findings) {
     }
 }
 
-fn check_backups(nodes: &[Node], now_ms: u64, findings: &mut Findings) {
+fn check_newest_backup(nodes: &[Node], now_ms: u64, findings: &mut Findings) {
     let statuses = || nodes.iter().map(|it| &it.facts.backups);
     let (what, newest) = match nodes.iter().any(|it| it.facts.has_daily_message_backups) {
         true => (
@@ -78,11 +84,6 @@ fn check_backups(nodes: &[Node], now_ms: u64, findings: &mut Findings) {
             findings.add(checks::BACKUP, "", message);
         }
         Some(None) => {}
-    }
-    for Node { name, facts, .. } in nodes {
-        if let Some(fault) = &facts.backups.fault {
-            findings.add(checks::BACKUP, name, fault);
-        }
     }
 }
 
@@ -206,6 +207,15 @@ mod tests {
             clock_skew_ms: CLOCK_SKEW_MS_MAX,
             facts,
         }
+    }
+
+    #[test]
+    fn backup_is_not_called_missing_if_an_unreachable_node_may_have_it() {
+        let (mut nodes, mut findings) = (["a", "b"].map(healthy), Findings::default());
+        nodes[0].facts.has_backups_on_node = true;
+        check(&nodes, &["c"], NOW_MS, &mut findings);
+        let found = Vec::from_iter(findings.0.iter().map(|it| it.check.name));
+        assert_eq!(found, ["backup-location"]);
     }
 
     #[test]

@@ -9,13 +9,13 @@ use serde_json::json;
 use tokio::runtime::Runtime;
 
 use super::v0_2::{check_data, take_all, upgrade_with_dead_letters};
-use super::{binary_of, node_with_data_of};
+use super::{WAIT_LIMIT, binary_of, node_with_data_of};
 use crate::admin::{done, ends_with};
 use crate::broker::Node;
 use crate::client::{Client, answer};
 use crate::links::Site;
 use crate::transient_objects::Trio;
-use crate::{Context, streams};
+use crate::{Context, http, streams, system};
 
 const RELEASE: &str = "45fa73ee";
 const RELEASED_VERSION: u64 = 3;
@@ -85,6 +85,7 @@ pub(crate) fn rolling_upgrade_from_45fa73ee(context: &Context, runtime: &Runtime
                 let restore = ["backup", "restore", BACKUP, "--links-only"];
                 let refused = ends_with(trio.node(0), &restore, 1)?;
                 ensure!(refused.contains("needs version 0.4"), "{refused}");
+                check_chart(runtime, trio.node(0), trio.node(2))?;
             }
             runtime.block_on(async {
                 let client = Client::connect(&node.uri()).await?;
@@ -103,6 +104,25 @@ pub(crate) fn rolling_upgrade_from_45fa73ee(context: &Context, runtime: &Runtime
             })
         },
     )
+}
+
+/// A publish on an upgraded node must appear as a step in the samples of a released node.
+fn check_chart(runtime: &Runtime, upgraded: &Node, released: &Node) -> Result<()> {
+    runtime.block_on(async {
+        let client = Client::connect(&upgraded.uri()).await?;
+        let (options, properties) = Default::default();
+        let (channel, exchange) = (&client.channel, "amq.match".into());
+        let publish = channel.basic_publish(exchange, "".into(), options, b"", properties);
+        answer("a confirm", answer("a publish", publish).await?).await?;
+        client.close().await
+    })?;
+    system::until("the publish to appear in the chart", WAIT_LIMIT, || {
+        let path = "/api/exchanges/%2F/amq.match?msg_rates_age=300&msg_rates_incr=5";
+        let exchange = http::api(released, path)?;
+        let samples = &exchange["message_stats"]["publish_in_details"]["samples"];
+        Ok(samples[0]["sample"] == 1 && samples[60]["sample"] == 0)
+    })?;
+    Ok(())
 }
 
 fn define_shovel(runtime: &Runtime, node: &Node) -> Result<()> {

@@ -28,7 +28,14 @@ pub enum Warning {
     DeadLettersUnroutable {
         exchange: String,
     },
+    RouteDependsOnMessage {
+        exchange: String,
+    },
+    AtMostOnce,
     DeadLetterCycle,
+    TargetHasTtl {
+        queue: String,
+    },
     TargetIsLimited {
         queue: String,
     },
@@ -50,7 +57,10 @@ impl Warning {
             Self::Retention => "retention",
             Self::NoDeadLetterExchange => "no-dead-letter-exchange",
             Self::DeadLettersUnroutable { .. } => "dead-letters-unroutable",
+            Self::RouteDependsOnMessage { .. } => "dead-letter-route-uncertain",
+            Self::AtMostOnce => "dead-letters-at-most-once",
             Self::DeadLetterCycle => "dead-letter-cycle",
+            Self::TargetHasTtl { .. } => "dead-letter-target-ttl",
             Self::TargetIsLimited { .. } => "dead-letter-target-limited",
         }
     }
@@ -108,10 +118,21 @@ impl fmt::Display for Warning {
                 "Dead letters are dropped, because the exchange '{exchange}' does not exist or \
                  routes them to no queue."
             ),
+            Self::RouteDependsOnMessage { exchange } => &format!(
+                "Dead letters are dropped if they match no binding of the exchange '{exchange}'. \
+                 The preview cannot check this for each message."
+            ),
+            Self::AtMostOnce => {
+                "The queue loses the at-least-once strategy, so it drops unroutable dead letters, \
+                 including those that it has kept so far."
+            }
             Self::DeadLetterCycle => {
                 "Dead letters are routed back to this queue, so they are dropped unless a consumer \
                  rejected them."
             }
+            Self::TargetHasTtl { queue } => &format!(
+                "Dead letters can reach the queue '{queue}', which drops them when its TTL ends."
+            ),
             Self::TargetIsLimited { queue } => &format!(
                 "Dead letters can reach the queue '{queue}', whose own length limit may remove \
                  them."

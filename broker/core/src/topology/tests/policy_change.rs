@@ -9,6 +9,7 @@ const BACKLOG: Backlog = Backlog {
     ready: 1000,
     ready_bytes: 10_000,
     awaiting_retry: 0,
+    dead: 0,
     consumers: 0,
 };
 
@@ -162,6 +163,16 @@ fn policy_that_also_limits_the_dead_letter_queue_is_pointed_out() {
         kinds(&found),
         ["length-limit", "dead-letter-target-limited"]
     );
+    let dropped = |target: Option<&mut Backlog>| {
+        let mut found = found.clone();
+        change.fill_target(&mut found, Some(BACKLOG), target);
+        found.dropped()
+    };
+    // The second source finds the target full.
+    let mut target = Backlog::default();
+    assert_eq!(dropped(Some(&mut target)), Some(800));
+    assert_eq!(dropped(Some(&mut target)), Some(900));
+    assert_eq!(dropped(None), None);
 }
 
 #[test]
@@ -282,4 +293,108 @@ fn prediction_does_not_affect_publishers_after_another_policy_is_set() {
     world.change(Store::Replicated, key("p").encode(), Some(harmless));
     let vhost = world.topology.vhost("/").expect("exists");
     assert!(!vhost.intake(&found.queue, None).refuses);
+}
+
+#[test]
+fn dead_letters_are_followed_through_bound_and_alternate_exchanges() {
+    const UNROUTABLE: Option<&str> = Some("dead-letters-unroutable");
+    let alternate = FieldTable::new().with("alternate-exchange", "amq.fanout");
+    let mut world = world(&[("p", policy("^by-policy$", 0, alternate))]);
+    for (name, alternate) in [
+        ("to-unbound", Some("amq.match")),
+        ("to-fanout", Some("amq.fanout")),
+        ("by-policy", None),
+    ] {
+        let row = exchange_row(ExchangeKind::Direct, alternate);
+        world.exchange(Store::Replicated, name, Some(&row));
+    }
+    for (source, kind, destination) in [
+        ("amq.fanout", DestinationKind::Queue, "dead"),
+        ("amq.direct", DestinationKind::Queue, "dead"),
+        ("amq.topic", DestinationKind::Exchange, "amq.match"),
+    ] {
+        let bound = Bound {
+            source: source.to_owned(),
+            destination: destination.to_owned(),
+            kind,
+            key: "k".to_owned(),
+            arguments: FieldTable::new(),
+        };
+        world.bind(Store::Replicated, &bound, true);
+    }
+    for (exchange, key, warning) in [
+        ("amq.fanout", None, None),
+        ("to-fanout", None, None),
+        ("amq.direct", Some("k"), None),
+        ("amq.direct", None, Some("dead-letter-route-uncertain")),
+        ("amq.topic", None, UNROUTABLE),
+        ("to-unbound", None, UNROUTABLE),
+        ("to-unbound", Some("k"), UNROUTABLE),
+        // The change itself removes this alternate exchange.
+        ("by-policy", Some("k"), UNROUTABLE),
+    ] {
+        let mut definition = limit(100).with("dead-letter-exchange", exchange);
+        if let Some(key) = key {
+            definition = definition.with("dead-letter-routing-key", key);
+        }
+        let change = change(&world, "p", Some(policy("^q$", 0, definition)));
+        let found = impact(&change, "q", Some(BACKLOG)).expect("matches");
+        assert_eq!(kinds(&found).get(1).copied(), warning, "{exchange}");
+        assert_eq!(found.dropped() == Some(900), warning == UNROUTABLE);
+    }
+    let vhost = world.topology.vhost("/").expect("exists");
+    let unchanged = vhost.exchange(b"by-policy").expect("exists");
+    assert!(unchanged.alternate().is_some());
+}
+
+#[test]
+fn kept_dead_letters_count_as_dropped_if_the_queue_loses_at_least_once() {
+    let to = |key: &'static str| {
+        let definition = FieldTable::new().with("dead-letter-exchange", "");
+        definition.with("dead-letter-routing-key", key)
+    };
+    let keeps = to("missing").with("dead-letter-strategy", "at-least-once");
+    let keeps = keeps.with("overflow", "reject-publish");
+    let mut world = world(&[("p", policy("safe", 0, keeps.clone()))]);
+    let quorum = QueueRow {
+        kind: QueueKind::Quorum,
+        ..queue_row(None)
+    };
+    let row = QueueKey {
+        vhost: "/",
+        name: b"safe",
+    };
+    world.change(Store::Replicated, row.encode(), Some(quorum.encode()));
+    let backlog = Some(Backlog { dead: 7, ..BACKLOG });
+    for (definition, backlog, dropped) in [
+        (None, backlog, Some(7)),
+        (None, None, None),
+        (Some(to("missing")), backlog, Some(7)),
+        (Some(limit(100)), backlog, Some(907)),
+        (Some(to("dead")), backlog, Some(0)),
+        (Some(keeps.with("max-length", 1)), backlog, Some(0)),
+    ] {
+        let change = change(&world, "p", definition.map(|it| policy("safe", 0, it)));
+        let found = impact(&change, "safe", backlog).expect("is concerned");
+        assert_eq!(found.dropped(), dropped, "{:?}", found.warnings);
+    }
+}
+
+#[test]
+fn dead_letter_queue_with_a_ttl_is_pointed_out() {
+    let ttl = FieldTable::new().with("message-ttl", 1000);
+    let world = world(&[("ttl", policy("dead", 0, ttl))]);
+    let definition = limit(100).with("dead-letter-exchange", "");
+    let definition = definition.with("dead-letter-routing-key", "dead");
+    let change = change(&world, "p", Some(policy("q", 0, definition)));
+    let found = impact(&change, "q", Some(BACKLOG)).expect("matches");
+    assert_eq!(kinds(&found), ["length-limit", "dead-letter-target-ttl"]);
+}
+
+#[test]
+fn matching_queue_whose_type_lacks_a_key_is_unsuited() {
+    let definition = limit(100).with("delivery-limit", 3);
+    let change = change(&world(&[]), "p", Some(policy("q", 0, definition)));
+    let queues = ["q", "dead"].map(|it| change.vhost().queue(it.as_bytes()).expect("exists"));
+    assert_eq!(queues.map(|it| change.is_unsuited(it)), [true, false]);
 }

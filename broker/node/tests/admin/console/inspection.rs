@@ -140,3 +140,22 @@ async fn audit_pages_neither_skip_nor_repeat_records_of_one_millisecond() {
     assert_eq!(api.status("GET audit?cursor=1-2").await, 400);
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn delayed_message_that_matches_no_queue_is_a_problem_of_its_exchange() {
+    let (node, api) = start(json!({})).await;
+    let arguments = json!({ "x-delayed-type": "direct" });
+    let exchange = json!({ "type": "x-delayed-message", "durable": true, "arguments": arguments });
+    api.ok("PUT exchanges/%2F/later", exchange).await;
+    let message = json!({
+        "properties": { "headers": { "x-delay": 1 } },
+        "routing_key": "k", "payload": "", "payload_encoding": "string",
+    });
+    api.ok("POST exchanges/%2F/later/publish", message).await;
+    eventually("the exchange is reported", async || {
+        let found = lines(&api.get("problems").await["items"], "kind name");
+        found.contains(&"unroutable-publishes later".into())
+    })
+    .await;
+    node.stop().await;
+}

@@ -80,3 +80,24 @@ async fn invalid_mutes_are_refused() {
     assert_eq!(api.get("mutes").await, json!([]));
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn queue_list_shows_the_most_urgent_problem_of_every_queue_unless_it_is_muted() {
+    let names = Vec::from_iter((0..25).map(|it| format!("q{it}")));
+    let limit = json!({ "x-max-length": 1 });
+    let queues = Vec::from_iter(names.iter().map(|it| queue(it, &limit)));
+    let (node, api) = start(json!({ "queues": queues })).await;
+    for name in names.iter().chain(&names) {
+        api.publish("amq.default", name, "", json!({})).await;
+    }
+    let all_have = async |kind: Value| {
+        let list = api.get("queues").await;
+        (0..names.len()).all(|at| list[at]["problem"]["kind"] == kind)
+    };
+    for kind in ["messages-discarded", "no-consumers"] {
+        eventually(kind, async || all_have(json!(kind)).await).await;
+        api.ok("POST mutes", json!({ "kind": kind })).await;
+    }
+    assert!(all_have(Value::Null).await);
+    node.stop().await;
+}

@@ -12,6 +12,7 @@ use super::finding::{Finding, Health, Object};
 use super::kinds::Kind;
 use super::mutes::Mutes;
 use super::report::NodeReport;
+use super::restarts::Shutdowns;
 use super::shards::Cluster;
 use super::{members, resources, shards, workload};
 
@@ -50,6 +51,7 @@ pub(super) enum Suspicion {
 pub(super) struct Memory {
     suspicions: BTreeMap<Suspicion, u64>,
     findings: BTreeMap<(Kind, Object), u64>,
+    pub(super) shutdowns: Shutdowns,
 }
 
 impl Memory {
@@ -124,6 +126,8 @@ pub(super) fn assess(facts: Facts<'_>, before: &Memory) -> (Health, Memory) {
     resources::assess(&mut assessor);
     workload::assess(&mut assessor, &cluster, &mutes);
     let (mut health, mut memory) = (assessor.health, assessor.memory);
+    memory.shutdowns.clone_from(&before.shutdowns);
+    health.restarting = memory.shutdowns.update(facts, &cluster);
     for finding in &mut health.findings {
         let Object { vhost, name, .. } = &finding.object;
         finding.mute = mutes.find(finding.kind, vhost.as_deref(), name.as_deref());

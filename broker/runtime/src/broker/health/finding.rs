@@ -71,6 +71,11 @@ pub struct Health {
     pub shards: BTreeMap<ShardId, ShardState>,
     /// The findings that are not muted, and did not fit into `findings`.
     pub(super) omitted: Vec<Omitted>,
+    /// The union of these lists in the nodes' [`super::report::Symptoms`].
+    pub(super) trends: BTreeSet<(u64, Kind)>,
+    pub(super) attended: BTreeSet<u64>,
+    /// The nodes that were recently shut down gracefully, or have recently started.
+    pub restarting: BTreeSet<NodeId>,
 }
 
 /// The findings that one reader may see.

@@ -161,8 +161,13 @@ kinds! {
         "Check the queue's limits, or set a dead letter exchange to keep these messages.";
     LinkFailed "link-failed" Messaging Attention Link "Link has failed"
         "Correct the link's URI or credentials, or check the other broker.";
+    ShovelUnroutable "shovel-unroutable" Messaging Attention Link "Shovel is dropping messages"
+        "Check the bindings of the destination exchange, or give it an alternate exchange.";
+    DeadLettersPending "dead-letters-pending" Messaging Attention Queue "Dead letters are waiting"
+        "Check that the dead letter exchange routes to a queue that is available and not full.";
     ConsumerStuck "consumer-stuck" Messaging Attention Queue "Consumer is stuck"
-        "Check the application. Closing its connection requeues the messages.";
+        "Check the application, or the destination if the consumer is a shovel or a federation \
+         link. Closing its connection requeues the messages.";
     RequeueLoop "requeue-loop" Messaging Attention Queue "A message is requeued again and again"
         "Reject the message without requeue, or use a quorum queue with the policy key \
          `delivery-limit-counts-nack` and a dead letter exchange.";

@@ -12,13 +12,17 @@
 //! - The availability and the redundancy of the cluster cannot be muted.
 
 mod assess;
+mod dead_letters;
 mod finding;
 mod kinds;
 mod members;
 mod monitor;
 mod mutes;
+mod queue_problems;
+mod redeliveries;
 mod report;
 mod resources;
+mod restarts;
 mod shards;
 mod shortlist;
 mod symptoms;
@@ -31,3 +35,4 @@ pub use self::kinds::{Area, Class, Impact, Kind, Severity};
 pub(super) use self::monitor::Monitor;
 pub use self::monitor::{Assessment, Freshness, LINK_STATUS, start};
 pub use self::mutes::MuteRequest;
+pub use self::queue_problems::QueueProblems;

@@ -20,6 +20,7 @@ use warren_cluster_core::ids::NodeId;
 
 use super::assess::{Facts, GRACE_MS, Memory, assess};
 use super::finding::{Assurance, Health};
+use super::queue_problems::QueueProblems;
 use super::report::{NodeReport, Resources, Symptoms};
 use super::symptoms::{Sample, Watcher};
 use crate::background;
@@ -68,7 +69,8 @@ pub(in crate::broker) struct Monitor {
     unsure: Arc<Notify>,
     /// The watcher, and the end of its pause.
     watcher: Arc<tokio::sync::Mutex<(Watcher, Option<Instant>)>>,
-    symptoms: Mutex<Symptoms>,
+    /// The symptoms, and when their statistics were collected.
+    symptoms: Mutex<(Symptoms, Option<std::time::Instant>)>,
 }
 
 /// Answers other nodes and assesses the cluster, for as long as the node runs.
@@ -88,6 +90,23 @@ pub fn start(broker: &Arc<Broker>, cluster: &Cluster) {
         }
     });
     tokio::spawn(keep(Arc::downgrade(broker)));
+    tokio::spawn(note_shutdowns(Arc::downgrade(broker)));
+}
+
+/// A node can stop and connect again between two assessments.
+async fn note_shutdowns(weak: Weak<Broker>) -> Option<()> {
+    let mut reachable = weak.upgrade()?.cluster()?.reachable();
+    loop {
+        reachable.changed().await.ok()?;
+        let broker = weak.upgrade()?;
+        let nodes = broker.cluster()?.shut_down_nodes();
+        // An assessment holds the lock on a background thread.
+        let noting = background::spawn(move || {
+            let mut memory = lock(&broker.health.memory);
+            memory.shutdowns.note(nodes, now_millis());
+        });
+        noting.await.ok()?;
+    }
 }
 
 async fn keep(weak: Weak<Broker>) -> Option<()> {
@@ -161,6 +180,11 @@ impl Broker {
         lock(&self.health.last).clone()
     }
 
+    pub fn queue_problems(&self) -> QueueProblems {
+        let health = self.last_health().unwrap_or_default();
+        QueueProblems::new(health, &self.topology(), now_millis())
+    }
+
     /// A node before 0.4.0 reports its alarms only with its statistics.
     async fn add_older_nodes(
         self: &Arc<Self>,
@@ -218,6 +242,7 @@ impl Broker {
         // After the timeout, the task continues for the next request.
         let _ = timeout(SYMPTOMS_WAIT, tokio::spawn(looking)).await;
         let (alarms, limits, readings) = (self.alarms(), self.limits(), self.resources.readings());
+        let (symptoms, collected) = lock(&self.health.symptoms).clone();
         NodeReport {
             is_complete: true,
             resources: Resources {
@@ -235,7 +260,8 @@ impl Broker {
             shut_down: cluster.shut_down_nodes().iter().map(|it| it.0).collect(),
             uptime_ms: self.gauges.uptime().as_millis() as u64,
             backups: lock(&self.backups.status).clone(),
-            symptoms: lock(&self.health.symptoms).clone(),
+            symptoms,
+            symptoms_age_ms: collected.map_or(u64::MAX, |it| it.elapsed().as_millis() as u64),
         }
     }
 
@@ -266,7 +292,7 @@ impl Broker {
                 links: &links,
                 disk_free: snapshot.summary.process.disk_free,
             });
-            *lock(&self.health.symptoms) = symptoms;
+            *lock(&self.health.symptoms) = (symptoms, snapshot.collected);
             watcher.1 = Some(Instant::now() + (began.elapsed() * PAUSE_TIMES).min(PAUSE_MAX));
         });
         // It fails only if the node is stopping.

@@ -1,6 +1,5 @@
 //! Validates new mutes, and finds the mute of a finding.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use warren_broker_core::definitions::Mute;
@@ -58,16 +57,18 @@ impl MuteRequest {
 /// A kind, a vhost and a name.
 type Key<'a> = (&'a str, Option<&'a str>, Option<&'a str>);
 
-/// The mutes that have not expired.
-pub(super) struct Mutes<'a>(BTreeMap<Key<'a>, &'a Arc<Mute>>);
+fn key(mute: &Mute) -> Key<'_> {
+    (&mute.kind, mute.vhost.as_deref(), mute.name.as_deref())
+}
 
-impl<'a> Mutes<'a> {
-    pub(super) fn of(topology: &'a Topology, now_ms: u64) -> Self {
-        let mut mutes = BTreeMap::new();
-        for (_, mute) in topology.mutes().filter(|it| !it.1.has_expired(now_ms)) {
-            let key = (&*mute.kind, mute.vhost.as_deref(), mute.name.as_deref());
-            mutes.insert(key, mute);
-        }
+/// The mutes that have not expired, in the order of their keys.
+pub(super) struct Mutes(Vec<Arc<Mute>>);
+
+impl Mutes {
+    pub(super) fn of(topology: &Topology, now_ms: u64) -> Self {
+        let current = topology.mutes().filter(|it| !it.1.has_expired(now_ms));
+        let mut mutes = Vec::from_iter(current.map(|it| Arc::clone(it.1)));
+        mutes.sort_unstable_by(|a, b| key(a).cmp(&key(b)));
         Self(mutes)
     }
 
@@ -83,10 +84,11 @@ impl<'a> Mutes<'a> {
         }
         let text = name.map(String::from_utf8_lossy);
         let name = text.as_deref();
-        let mutes: &BTreeMap<Key<'_>, &Arc<Mute>> = &self.0;
         let scopes = [(vhost, name), (vhost, None), (None, name), (None, None)];
-        let mut scopes = scopes.into_iter();
-        let found = scopes.find_map(|(vhost, name)| mutes.get(&(kind.name(), vhost, name)));
-        found.map(|it| Arc::clone(it))
+        scopes.into_iter().find_map(|(vhost, name)| {
+            let wanted = (kind.name(), vhost, name);
+            let at = self.0.binary_search_by(|it| key(it).cmp(&wanted)).ok()?;
+            Some(Arc::clone(&self.0[at]))
+        })
     }
 }

@@ -1,6 +1,6 @@
 //! What a node reports about its own health. Nodes exchange it as JSON.
 //!
-//! Invariant: the size of a report does not depend on the number of queues or connections.
+//! Invariant: the size of a report has a limit, however many queues or connections there are.
 
 use serde::{Deserialize, Serialize};
 
@@ -25,6 +25,8 @@ pub(super) struct NodeReport {
     pub(super) uptime_ms: u64,
     pub(super) backups: Status,
     pub(super) symptoms: Symptoms,
+    /// The age of the statistics in which the symptoms were found.
+    pub(super) symptoms_age_ms: u64,
 }
 
 /// Sizes are in bytes.
@@ -46,6 +48,10 @@ pub(super) struct Resources {
 pub(super) struct Symptoms {
     pub(super) listed: Vec<Symptom>,
     pub(super) omitted: Vec<Omitted>,
+    /// The ids of all queues with a symptom that only shows over time, even if it is not listed.
+    pub(super) trends: Vec<(u64, Kind)>,
+    /// The ids of the queues that have no consumers, but were consumed from a moment ago.
+    pub(super) attended: Vec<u64>,
     /// The times and the free disk space of the last few minutes, oldest first.
     pub(super) disk_free: Vec<(u64, u64)>,
 }

@@ -15,6 +15,8 @@ const MINUTE_MS: u64 = 60_000;
 const FILLING_MINUTES: u64 = 60;
 /// A cluster that has just started is about to create its backup.
 const BACKUP_UPTIME_MS: u64 = 2 * MINUTE_MS;
+/// An overloaded node responds with old symptoms, which do not show that its queues are healthy.
+const SYMPTOMS_AGE_MS_MAX: u64 = 45_000;
 
 pub(super) fn assess(assessor: &mut Assessor<'_>) {
     let (facts, mut knows_all) = (assessor.facts, true);
@@ -30,7 +32,7 @@ pub(super) fn assess(assessor: &mut Assessor<'_>) {
                 assessor.add_of_node(Kind::DiskFilling, id, cause);
             }
         }
-        if report.is_some_and(|it| it.is_complete) {
+        if report.is_some_and(|it| it.is_complete && it.symptoms_age_ms < SYMPTOMS_AGE_MS_MAX) {
             continue;
         }
         knows_all = false;

@@ -14,7 +14,7 @@ use super::report::{Omitted, Symptom, Symptoms};
 const PLACES_PER_KIND: usize = 200;
 
 pub(super) struct Shortlist<'a> {
-    mutes: &'a Mutes<'a>,
+    mutes: &'a Mutes,
     /// By kind, whether they are muted, and vhost.
     groups: BTreeMap<(Kind, bool), BTreeMap<Arc<str>, Group>>,
 }
@@ -27,7 +27,7 @@ struct Group {
 }
 
 impl<'a> Shortlist<'a> {
-    pub(super) fn new(mutes: &'a Mutes<'a>) -> Self {
+    pub(super) fn new(mutes: &'a Mutes) -> Self {
         Self {
             mutes,
             groups: BTreeMap::new(),

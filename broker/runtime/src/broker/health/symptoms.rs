@@ -14,8 +14,10 @@ use warren_broker_core::ids::QueueId;
 use warren_broker_core::shard::stats::QueueLevels;
 use warren_broker_core::topology::{Queue, Topology};
 
+use super::dead_letters::PendingDeadLetters;
 use super::kinds::Kind;
 use super::mutes::Mutes;
+use super::redeliveries::Redeliveries;
 use super::report::{Symptom, Symptoms};
 use super::shortlist::Shortlist;
 use crate::broker::statistics::report::{ExchangeTotals, Queues};
@@ -27,6 +29,7 @@ const GROWTH_STEPS: u32 = 3;
 const GROWTH_STEP_MS: u64 = 15_000;
 const GROWING_BACKLOG_MIN: u64 = 100;
 const GROWING_QUEUES_MAX: usize = 10_000;
+const ATTENDED_QUEUES_MAX: usize = 10_000;
 /// A series of discards has ended after this time without another one.
 const QUIET_MS: u64 = 300_000;
 const DISK_STEP_MS: u64 = 60_000;
@@ -59,12 +62,19 @@ pub(super) struct Sample<'a> {
 pub(super) struct Watcher {
     /// The queues that are full or have no consumers.
     backlogs: Symptoms,
-    scanned_ms: u64,
+    /// The time of the last look at all queues, their number, and the shards that they were in.
+    scanned: (u64, usize, Vec<u32>),
     /// The time and the queues of the last step.
     step: Option<(u64, Arc<Queues>)>,
+    /// The queues of the step before it.
+    earlier: Arc<Queues>,
+    redeliveries: Redeliveries,
     growing: BTreeMap<QueueId, Growth>,
     /// By vhost and exchange.
     unroutable: BTreeMap<(String, Vec<u8>), Series>,
+    /// The unroutable messages of each shovel, by its id.
+    shovels: BTreeMap<String, Series>,
+    dead_letters: PendingDeadLetters,
     lost: Series,
     disk_free: Vec<(u64, u64)>,
 }
@@ -103,15 +113,26 @@ impl Series {
 impl Watcher {
     pub(super) fn observe(&mut self, sample: Sample<'_>) -> Symptoms {
         let mutes = Mutes::of(sample.topology, sample.now_ms);
-        self.check_backlogs(sample, &mutes);
         self.take_growth_step(sample);
+        self.check_backlogs(sample, &mutes);
         let mut list = Shortlist::new(&mutes);
-        self.add_growing(sample, &mut list);
+        let growing = self.add_growing(sample, &mut list);
         self.add_unroutable(sample, &mut list);
+        self.add_shovel_drops(sample, &mut list);
+        let stalled = self.add_dead_letters(sample, &mut list);
         add_discards(sample, &mut list);
         add_consumers(sample, &mut list);
+        let looping = self.add_redeliveries(sample, &mut list);
         add_links(sample, &mut list);
         let mut symptoms = list.finish();
+        for (kind, ids) in [
+            (Kind::BacklogGrowing, growing),
+            (Kind::DeadLettersPending, stalled),
+            (Kind::RequeueLoop, looping),
+        ] {
+            symptoms.trends.extend(ids.into_iter().map(|id| (id, kind)));
+        }
+        symptoms.attended.clone_from(&self.backlogs.attended);
         symptoms.listed.extend_from_slice(&self.backlogs.listed);
         symptoms.omitted.extend_from_slice(&self.backlogs.omitted);
         symptoms.listed.extend(self.losses(sample));
@@ -120,23 +141,43 @@ impl Watcher {
         symptoms
     }
 
-    fn check_backlogs(&mut self, sample: Sample<'_>, mutes: &Mutes<'_>) {
+    fn check_backlogs(&mut self, sample: Sample<'_>, mutes: &Mutes) {
         let (topology, all) = (sample.topology, &sample.queues.levels);
         let (before, mut list) = (std::mem::take(&mut self.backlogs), Shortlist::new(mutes));
+        let (earlier, mut attended) = (&self.earlier.levels, Vec::new());
         let mut check = |id: QueueId, levels: QueueLevels| {
-            if levels.ready > 0
+            if levels.ready + levels.dead > 0
                 && let Some(queue) = user_queue(topology, id)
                 && let Some(kind) = backlog_kind(topology, queue, &levels)
             {
-                list.offer(kind, (&queue.vhost, &*queue.name), levels.ready);
+                if kind == Kind::NoConsumers
+                    && attended.len() < ATTENDED_QUEUES_MAX
+                    && earlier
+                        .get(id)
+                        .is_some_and(|it| was_consumed(topology, queue, &it, &levels))
+                {
+                    attended.push(id.0);
+                    return;
+                }
+                let pending = if kind == Kind::QueueFull {
+                    levels.dead
+                } else {
+                    0
+                };
+                list.offer(kind, (&queue.vhost, &*queue.name), levels.ready + pending);
             }
         };
-        let pause_ms = (all.len() / QUEUES_PER_MILLI) as u64;
-        let scans = sample.now_ms.abs_diff(self.scanned_ms) >= pause_ms;
+        // After a start or an election, the last look says nothing about the new queues.
+        let (scanned_ms, queues, shards) = &self.scanned;
+        let scans = sample.now_ms.abs_diff(*scanned_ms) >= (queues / QUEUES_PER_MILLI) as u64
+            || sample.queues.led.iter().any(|it| !shards.contains(it));
         if scans {
-            self.scanned_ms = sample.now_ms;
+            self.scanned = (sample.now_ms, all.len(), sample.queues.led.clone());
             all.iter().for_each(|(id, levels)| check(id, levels));
         } else {
+            for id in before.attended.iter().map(|it| QueueId(*it)) {
+                check(id, all.get(id).unwrap_or_default());
+            }
             for symptom in &before.listed {
                 let vhost = topology.vhost(&symptom.vhost);
                 if let Some(queue) = vhost.and_then(|it| it.queue(&symptom.name)) {
@@ -145,6 +186,7 @@ impl Watcher {
             }
         }
         self.backlogs = list.finish();
+        self.backlogs.attended = attended;
         let key = |it: &Symptom| (it.kind, it.vhost.clone(), it.name.clone());
         let onsets = BTreeMap::from_iter(before.listed.iter().map(|it| (key(it), it.since_ms)));
         for symptom in &mut self.backlogs.listed {
@@ -161,9 +203,12 @@ impl Watcher {
             return;
         }
         let step = (sample.now_ms, Arc::clone(sample.queues));
-        let Some((since_ms, before)) = self.step.replace(step) else {
-            return;
-        };
+        let (since_ms, before) = self.step.replace(step).unwrap_or_default();
+        self.dead_letters
+            .watch(&before, sample.queues, sample.now_ms);
+        self.redeliveries
+            .take_step(&before, sample.queues, sample.now_ms);
+        self.earlier = Arc::clone(&before);
         let earlier = std::mem::take(&mut self.growing);
         for (id, from, to) in sample.queues.levels.changes_since(&before.levels) {
             // The messages that a queue had when this node became its leader are no growth.
@@ -181,17 +226,22 @@ impl Watcher {
         }
     }
 
-    fn add_growing(&self, sample: Sample<'_>, list: &mut Shortlist<'_>) {
+    /// Returns the ids of all growing queues.
+    fn add_growing(&self, sample: Sample<'_>, list: &mut Shortlist<'_>) -> Vec<u64> {
+        let mut ids = Vec::new();
         for (id, growth) in self.growing.iter().filter(|it| it.1.steps >= GROWTH_STEPS) {
             let levels = sample.queues.levels.get(*id).unwrap_or_default();
             if levels.ready >= GROWING_BACKLOG_MIN
                 && let Some(queue) = user_queue(sample.topology, *id)
-                && let object = (&queue.vhost, &*queue.name)
-                && let Some(symptom) = list.offer(Kind::BacklogGrowing, object, growth.messages)
             {
-                symptom.since_ms = growth.since_ms;
+                ids.push(id.0);
+                let object = (&queue.vhost, &*queue.name);
+                if let Some(symptom) = list.offer(Kind::BacklogGrowing, object, growth.messages) {
+                    symptom.since_ms = growth.since_ms;
+                }
             }
         }
+        ids
     }
 
     /// A publisher that gets its message back is informed, so only dropped messages count.
@@ -217,6 +267,59 @@ impl Watcher {
                 symptom.since_ms = series.since_ms;
             }
             self.unroutable.insert(key, series);
+        }
+    }
+
+    /// Returns the ids of all queues whose dead letters are stalled.
+    fn add_dead_letters(&mut self, sample: Sample<'_>, list: &mut Shortlist<'_>) -> Vec<u64> {
+        let stalled = self.dead_letters.stalled(sample.queues, sample.now_ms);
+        for &(id, pending, since_ms) in &stalled {
+            if let Some(queue) = sample.topology.queue(id)
+                && let object = (&queue.vhost, &*queue.name)
+                && let Some(symptom) = list.offer(Kind::DeadLettersPending, object, pending)
+            {
+                symptom.since_ms = since_ms;
+            }
+        }
+        stalled.iter().map(|(id, ..)| id.0).collect()
+    }
+
+    /// Returns the ids of the queues with a loop that no session has detected.
+    fn add_redeliveries(&self, sample: Sample<'_>, list: &mut Shortlist<'_>) -> Vec<u64> {
+        let (known, mut ids) = (&sample.queues.troubles.loops, Vec::new());
+        for (id, since_ms) in self.redeliveries.loops() {
+            if let Some(queue) = user_queue(sample.topology, id)
+                && let options = sample.topology.options(queue)
+                && options.delivery_limit.is_none()
+                && options.delayed_retry.is_none()
+                && known.binary_search_by_key(&id.0, |it| it.queue).is_err()
+            {
+                ids.push(id.0);
+                let object = (&queue.vhost, &*queue.name);
+                if let Some(symptom) = list.offer(Kind::RequeueLoop, object, 1) {
+                    let detail = "Its consumers get only redeliveries, and acknowledge none";
+                    (symptom.since_ms, symptom.detail) = (since_ms, detail.to_owned());
+                }
+            }
+        }
+        ids
+    }
+
+    /// Federation is left out, because its unroutable messages follow from a deleted binding.
+    fn add_shovel_drops(&mut self, sample: Sample<'_>, list: &mut Shortlist<'_>) {
+        let mut before = std::mem::take(&mut self.shovels);
+        let links = sample.links.iter();
+        for link in links.filter(|it| it.kind == "shovel" && it.unroutable > 0) {
+            let mut series = before.remove(&link.id).unwrap_or_default();
+            series.update(link.unroutable, sample.now_ms);
+            let vhost: Arc<str> = Arc::from(link.vhost.as_str());
+            let object = (&vhost, link.name.as_bytes());
+            if series.recent > 0
+                && let Some(symptom) = list.offer(Kind::ShovelUnroutable, object, series.recent)
+            {
+                symptom.since_ms = series.since_ms;
+            }
+            self.shovels.insert(link.id.clone(), series);
         }
     }
 
@@ -247,24 +350,55 @@ impl Watcher {
 }
 
 /// The messages of a stream are its history, so they are neither a backlog nor lost.
-fn user_queue(topology: &Topology, id: QueueId) -> Option<&Arc<Queue>> {
-    let queue = topology.queue(id)?;
-    (queue.row.kind != QueueKind::Stream && !queue.is_own()).then_some(queue)
+pub(super) fn is_user_queue(queue: &Queue) -> bool {
+    queue.row.kind != QueueKind::Stream && !queue.is_own()
 }
 
-fn backlog_kind(topology: &Topology, queue: &Queue, levels: &QueueLevels) -> Option<Kind> {
+fn user_queue(topology: &Topology, id: QueueId) -> Option<&Arc<Queue>> {
+    topology.queue(id).filter(|it| is_user_queue(it))
+}
+
+pub(super) fn backlog_kind(
+    topology: &Topology,
+    queue: &Queue,
+    levels: &QueueLevels,
+) -> Option<Kind> {
     let options = topology.options(queue);
     let slows_at = topology.vhost(&queue.vhost)?.intake(queue, None).slows_at;
     let reaches = |value: u64, limit: Option<u64>| limit.is_some_and(|limit| value >= limit);
     let ready_bytes = levels.bytes.saturating_sub(levels.unacked_bytes());
-    let is_at_limit =
-        reaches(levels.ready, options.max_length) || reaches(ready_bytes, options.max_length_bytes);
+    // The queue is full if it would refuse one more message of the average size.
+    let next_bytes = ready_bytes + (ready_bytes / levels.ready.max(1)).max(1);
+    let counts_dead = options
+        .dead_letters
+        .as_ref()
+        .is_some_and(|it| it.at_least_once);
+    let length = levels.ready + if counts_dead { levels.dead } else { 0 };
+    let is_at_limit = reaches(length, options.max_length)
+        || options.max_length_bytes.is_some_and(|it| next_bytes > it);
     if (is_at_limit && options.overflow != Overflow::DropHead) || reaches(levels.ready, slows_at) {
         return Some(Kind::QueueFull);
     }
     // A retry queue has no consumers by design, because its messages expire into another queue.
     let is_retry_queue = options.message_ttl.is_some() && options.dead_letters.is_some();
-    (levels.consumers == 0 && !is_retry_queue).then_some(Kind::NoConsumers)
+    (levels.ready > 0 && levels.consumers == 0 && !is_retry_queue).then_some(Kind::NoConsumers)
+}
+
+/// Whether the queue's consumer may be restarting, or a client polls it with `basic.get`.
+fn was_consumed(
+    topology: &Topology,
+    queue: &Queue,
+    before: &QueueLevels,
+    now: &QueueLevels,
+) -> bool {
+    let removed = |it: &QueueLevels| it.published.saturating_sub(it.total());
+    let may_evict = || {
+        let options = topology.options(queue);
+        options.message_ttl.is_some()
+            || options.max_length_bytes.is_some()
+            || options.max_length.is_some_and(|limit| now.ready >= limit)
+    };
+    before.consumers > 0 || (removed(now) > removed(before) && !may_evict())
 }
 
 fn names(reasons: impl Iterator<Item = Discard>) -> String {
@@ -273,10 +407,18 @@ fn names(reasons: impl Iterator<Item = Discard>) -> String {
 
 fn add_discards(sample: Sample<'_>, list: &mut Shortlist<'_>) {
     for (id, discards) in sample.queues.losing(sample.now_ms / 1000) {
-        if let Some(queue) = user_queue(sample.topology, id)
-            && let object = (&queue.vhost, &*queue.name)
-            && let Some(symptom) = list.offer(Kind::MessagesDiscarded, object, discards.recent)
-        {
+        let Some(queue) = sample.topology.queue(id) else {
+            continue;
+        };
+        let mut reasons = discards.recent_reasons();
+        let is_unroutable = reasons.any(|it| it == Discard::DeadLetterUnroutable);
+        let (kind, name) = match queue.exchange() {
+            // A delayed or deduplicating exchange routes its messages from an internal queue.
+            Some((_, exchange)) if is_unroutable => (Kind::UnroutablePublishes, exchange),
+            None if queue.row.kind != QueueKind::Stream => (Kind::MessagesDiscarded, &*queue.name),
+            _ => continue,
+        };
+        if let Some(symptom) = list.offer(kind, (&queue.vhost, name), discards.recent) {
             symptom.since_ms = discards.since * 1000;
             symptom.detail = names(discards.recent_reasons());
         }
@@ -297,12 +439,23 @@ fn add_consumers(sample: Sample<'_>, list: &mut Shortlist<'_>) {
     for consumer in &troubles.stuck {
         stuck.entry(consumer.queue).or_insert((consumer, 0_u64)).1 += 1;
     }
-    for (queue, (first, count)) in stuck {
+    for (&queue, &(first, count)) in &stuck {
         let detail = first.describe(now);
         add(Kind::ConsumerStuck, queue, (count, first.since), detail);
     }
+    let seconds = troubles.stuck_after_seconds;
+    let queues = troubles.stuck_queues.iter().copied();
+    for queue in queues.filter(|it| !stuck.contains_key(it)) {
+        let detail = format!("A consumer has acknowledged no message for at least {seconds} s");
+        let since = now.saturating_sub(seconds);
+        add(Kind::ConsumerStuck, queue, (1, since), detail);
+    }
     for it in &troubles.loops {
-        add(Kind::RequeueLoop, it.queue, (1, it.since), it.user.clone());
+        let detail = format!(
+            "A consumer of {} keeps requeueing the same message",
+            it.client
+        );
+        add(Kind::RequeueLoop, it.queue, (1, it.since), detail);
     }
 }
 
@@ -311,6 +464,7 @@ fn add_links(sample: Sample<'_>, list: &mut Shortlist<'_>) {
         let vhost = Arc::from(link.vhost.as_str());
         if let Some(symptom) = list.offer(Kind::LinkFailed, (&vhost, link.name.as_bytes()), 1) {
             let error = &link.error[..link.error.floor_char_boundary(ERROR_BYTES_MAX)];
+            let error = error.trim_end_matches('.');
             symptom.since_ms = link.since_ms;
             symptom.detail = match link.kind.as_str() {
                 "shovel" => format!("The shovel has failed: {error}"),

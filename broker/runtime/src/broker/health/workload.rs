@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use warren_broker_core::discards::Discard;
 use warren_broker_core::ids::QueueId;
 use warren_broker_core::topology::Topology;
 use warren_cluster_core::ids::ShardId;
@@ -18,14 +19,19 @@ use super::symptoms::DEFAULT_EXCHANGE;
 
 /// The number of unavailable queues from which the listed ones are chosen. The rest are counted.
 const UNAVAILABLE_QUEUES_READ: usize = 10_000;
+/// More consumers do not help a backlog that has one of these causes.
+pub(super) const CAUSES_OF_GROWTH: [Kind; 3] =
+    [Kind::ConsumerStuck, Kind::RequeueLoop, Kind::QueueFull];
 
-pub(super) fn assess(assessor: &mut Assessor<'_>, cluster: &Cluster<'_>, mutes: &Mutes<'_>) {
+pub(super) fn assess(assessor: &mut Assessor<'_>, cluster: &Cluster<'_>, mutes: &Mutes) {
     let facts = assessor.facts;
     let unavailable = unavailable_queues(assessor, cluster, mutes);
     let of_nodes = facts.nodes.iter().map(|(id, it)| (Some(*id), &it.symptoms));
     let mut merged = BTreeMap::<(Kind, Object), Symptom>::new();
     for (node, symptoms) in of_nodes.chain([(None, &unavailable)]) {
         assessor.health.omitted.extend_from_slice(&symptoms.omitted);
+        assessor.health.trends.extend(&symptoms.trends);
+        assessor.health.attended.extend(&symptoms.attended);
         for symptom in symptoms
             .listed
             .iter()
@@ -45,9 +51,8 @@ pub(super) fn assess(assessor: &mut Assessor<'_>, cluster: &Cluster<'_>, mutes: 
                 .or_insert_with(|| symptom.clone());
         }
     }
-    // More consumers do not help a backlog that has one of these causes.
     let is_explained = |object: &Object| {
-        let mut causes = [Kind::ConsumerStuck, Kind::RequeueLoop, Kind::QueueFull].into_iter();
+        let mut causes = CAUSES_OF_GROWTH.into_iter();
         causes.any(|kind| merged.contains_key(&(kind, object.clone())))
     };
     let mut all = Vec::from_iter(&merged);
@@ -55,8 +60,25 @@ pub(super) fn assess(assessor: &mut Assessor<'_>, cluster: &Cluster<'_>, mutes: 
     all.sort_by_key(|(_, symptom)| Reverse(symptom.count));
     for ((kind, object), symptom) in all {
         let finding = assessor.add(*kind, object.clone(), cause(facts, symptom));
+        if *kind == Kind::MessagesDiscarded
+            && let Some(remedy) = remedy_for_discards(&symptom.detail)
+        {
+            finding.remedy = remedy.into();
+        }
         // Another node's clock may be ahead.
         finding.since_ms = symptom.since_ms.min(facts.now_ms);
+    }
+}
+
+/// The remedy for the reasons against which setting a dead letter exchange does not help.
+fn remedy_for_discards(reasons: &str) -> Option<&'static str> {
+    let has = |reason: Discard| reasons.split(", ").any(|it| it == reason.name());
+    if has(Discard::DeadLetterUnroutable) {
+        Some("Check that the dead letter exchange exists, and routes to a queue.")
+    } else if has(Discard::DeadLetterCycle) {
+        Some("Route the dead letters to a queue that they have not come from.")
+    } else {
+        has(Discard::QueueFull).then(|| Kind::QueueFull.remedy())
     }
 }
 
@@ -76,7 +98,9 @@ fn exists(topology: &Topology, symptom: &Symptom) -> bool {
 fn merge(sum: &mut Symptom, other: &Symptom) {
     // While a leadership moves, two nodes can report the same backlog.
     sum.count = match sum.kind {
-        Kind::QueueFull | Kind::NoConsumers => sum.count.max(other.count),
+        Kind::QueueFull | Kind::NoConsumers | Kind::DeadLettersPending => {
+            sum.count.max(other.count)
+        }
         _ => sum.count.saturating_add(other.count),
     };
     if other.since_ms < sum.since_ms {
@@ -85,11 +109,7 @@ fn merge(sum: &mut Symptom, other: &Symptom) {
     }
 }
 
-fn unavailable_queues(
-    assessor: &Assessor<'_>,
-    cluster: &Cluster<'_>,
-    mutes: &Mutes<'_>,
-) -> Symptoms {
+fn unavailable_queues(assessor: &Assessor<'_>, cluster: &Cluster<'_>, mutes: &Mutes) -> Symptoms {
     let (facts, kind) = (assessor.facts, Kind::QueueUnavailable);
     let outages = assessor.health.findings.iter();
     let outages = outages.filter(|it| matches!(it.kind, Kind::NoLeader | Kind::NoMajority));
@@ -137,14 +157,16 @@ fn cause(facts: Facts<'_>, symptom: &Symptom) -> String {
             let minutes = counted(minutes.div_ceil(60_000), "minute");
             format!("Its consumers fell behind by {messages} in {minutes}.")
         }
+        Kind::MessagesDiscarded if detail == Discard::QueueFull.name() => {
+            format!("It has refused {messages}, because it was full.")
+        }
         Kind::MessagesDiscarded => format!("It has discarded {messages}. Reasons: {detail}."),
         Kind::MessagesLost => format!("The node has lost {messages}. Reasons: {detail}."),
-        Kind::UnroutablePublishes => {
+        Kind::DeadLettersPending => format!("It cannot forward {messages} to the target queues."),
+        Kind::UnroutablePublishes | Kind::ShovelUnroutable => {
             format!("It has discarded {messages} that matched no queue.")
         }
-        Kind::RequeueLoop => {
-            format!("A consumer of the user '{detail}' keeps requeueing the same message.")
-        }
+        Kind::RequeueLoop => format!("{detail}."),
         Kind::ConsumerStuck => format!("{detail}.{}", more("other consumer")),
         _ => format!("{detail}.{}", more("other link")),
     }

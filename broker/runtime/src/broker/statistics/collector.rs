@@ -23,7 +23,7 @@ use warren_cluster_core::members::all_shards;
 
 use super::cache::Counted;
 use super::gauges::QueueTotals;
-use super::history::{Figure, Frame, PERIOD_MILLIS, Series};
+use super::history::{ARCHIVES_SINCE, Figure, Frame, PERIOD_MILLIS, Pending, Series};
 use super::led_queues::{LedQueues, Owner};
 use super::ledger::{Ledger, Totals};
 use super::report::{
@@ -47,6 +47,8 @@ const REPORTS_MAX: usize = 128;
 /// The statistics of this node at one moment.
 #[derive(Debug, Default)]
 pub struct Snapshot {
+    /// `None` before the first collection.
+    pub collected: Option<Instant>,
     pub summary: Arc<Summary>,
     pub queues: Arc<Queues>,
     pub connections: Arc<Connections>,
@@ -97,11 +99,17 @@ impl Collector {
         let mut is_partial = false;
         for report in broker.statistics.inbox.take() {
             is_partial |= report.tally.is_partial;
-            if let Some(queue) = report.tally.looping.and_then(|id| topology.queue(id)) {
-                self.loop_hints.report(queue, &report.info.user, now);
-                self.loops.report(queue.id(), &report.info.user, now);
-            }
+            let looping = report.tally.looping.and_then(|id| topology.queue(id));
+            let looping = looping.map(|queue| (queue, report.id, report.info.user.to_string()));
             self.ledger.enter(report, &topology);
+            if let Some((queue, session, user)) = looping {
+                self.loop_hints.report(queue, &user, now);
+                let client = match self.ledger.connections.get(&session) {
+                    Some(it) => format!("the user '{user}' on the connection {}", it.name),
+                    None => format!("the user '{user}'"),
+                };
+                self.loops.report(queue.id(), &client, now);
+            }
         }
         is_partial
     }
@@ -155,7 +163,7 @@ impl Collector {
             changes: Arc::default(),
         };
         if ends_period {
-            self.end_period(broker.home().node, &summary, &queues);
+            self.end_period(&topology, &summary, &queues);
         }
         let [of_summary, of_queues, changes] = self.frames.clone();
         (summary.changes, queues.changes) = (Frame::clone(&of_summary), of_queues);
@@ -170,6 +178,7 @@ impl Collector {
             totals.discards[reason] += count.load(Ordering::Relaxed);
         }
         Snapshot {
+            collected: Some(Instant::now()),
             summary,
             queues,
             connections: Arc::new(Connections { open, changes }),
@@ -186,10 +195,12 @@ impl Collector {
         let stuck_after_seconds = broker.config().channels.stuck_consumer_seconds;
         let cutoff = self.ledger.now.saturating_sub(stuck_after_seconds);
         let connections = self.ledger.connections.values().map(|it| &**it);
+        let (stuck, stuck_queues) = consumer_progress::find_stuck(connections, cutoff);
         ConsumerTroubles {
             stuck_after_seconds,
-            stuck: consumer_progress::find_stuck(connections, cutoff),
-            loops: self.loops.current(self.ledger.now).to_vec(),
+            stuck,
+            stuck_queues,
+            loops: self.loops.current(self.ledger.now),
         }
     }
 
@@ -313,11 +324,18 @@ impl Collector {
     }
 
     /// Builds the frames of the changes since the end of the last period.
-    fn end_period(&mut self, me: NodeId, summary: &Summary, queues: &Queues) {
+    fn end_period(&mut self, topology: &Topology, summary: &Summary, queues: &Queues) {
         let (mut millis, mut before) = (PERIOD_MILLIS, Arc::default());
         if let Some((at, summary_before, queues_before)) = self.before.take() {
             millis = at.elapsed().as_millis() as u64;
-            self.compare_totals(me, &summary_before, summary);
+            self.compare_node(topology.home(), &summary_before, summary);
+            let pending = &mut self.ledger.changes.summary;
+            // An older node subtracts a shard that it hands over, and relies on its addition here.
+            if queues_before.led == queues.led || topology.cluster_version() < ARCHIVES_SINCE {
+                compare_vhosts(pending, &summary_before, summary);
+            } else {
+                compare_kept_shards(pending, &queues_before, queues, |id| owner(topology, id));
+            }
             before = queues_before;
         }
         // All nodes end their periods at nearly the same times.
@@ -331,17 +349,38 @@ impl Collector {
         self.frames = frames.map(Arc::new);
     }
 
-    fn compare_totals(&mut self, me: NodeId, before: &Summary, now: &Summary) {
+    fn compare_node(&mut self, me: NodeId, before: &Summary, now: &Summary) {
         let pending = &mut self.ledger.changes.summary;
         for ((figure, from), (_, to)) in before.figures().into_iter().zip(now.figures()) {
             pending.moved(Series::Node(me).key(), figure, from, to);
         }
-        for (vhosts, sign) in [(&before.vhosts, -1), (&now.vhosts, 1)] {
-            for vhost in vhosts {
-                let key = Series::Vhost(&vhost.name).key();
-                pending.add(key, Figure::READY, sign * vhost.ready.cast_signed());
-                pending.add(key, Figure::UNACKED, sign * vhost.unacked.cast_signed());
-            }
+    }
+}
+
+fn compare_vhosts(pending: &mut Pending, before: &Summary, now: &Summary) {
+    for (vhosts, sign) in [(&before.vhosts, -1), (&now.vhosts, 1)] {
+        for vhost in vhosts {
+            let key = Series::Vhost(&vhost.name).key();
+            pending.add(key, Figure::READY, sign * vhost.ready.cast_signed());
+            pending.add(key, Figure::UNACKED, sign * vhost.unacked.cast_signed());
+        }
+    }
+}
+
+/// The messages of a shard that this node has begun or ceased to lead are no change of a vhost.
+fn compare_kept_shards(
+    pending: &mut Pending,
+    before: &Queues,
+    now: &Queues,
+    owner: impl Fn(QueueId) -> Owner,
+) {
+    for (id, from, to) in now.levels.changes_since(&before.levels) {
+        if before.led.contains(&to.shard.0)
+            && let Owner::Vhost(name) = owner(id)
+        {
+            let (key, from) = (Series::Vhost(&name).key(), from.unwrap_or_default());
+            pending.moved(key, Figure::READY, from.ready, to.ready);
+            pending.moved(key, Figure::UNACKED, from.unacked, to.unacked);
         }
     }
 }
@@ -378,7 +417,16 @@ fn queue_frame(before: &Queues, now: &Queues, end: u64, millis: u64) -> Frame {
             .zip(to.0);
         counts.map(move |((figure, from), to)| change(key, figure, from, to))
     });
-    Frame::new(end, millis, levels.flatten().chain(traffic))
+    // No node can measure the period in which a leadership moves, so the last publish rate stays.
+    let moved = (before.led != now.led).then(|| before.levels.iter());
+    let moved = moved.into_iter().flatten();
+    let moved = moved.filter(|(_, it)| !now.led.contains(&it.shard.0));
+    let moved = moved.map(|(id, _)| {
+        let (key, figure) = (Series::Queue(id).key(), Figure::of(Count::Publish));
+        let rate = before.changes.rate(key, &[figure]);
+        (key, figure, (rate * millis as f64 / 1000.0).round() as i64)
+    });
+    Frame::new(end, millis, levels.flatten().chain(traffic).chain(moved))
 }
 
 /// Lets the leader read the oldest messages that have changed. If the lane is busy or the disk has
@@ -451,5 +499,50 @@ impl Summary {
             (Figure::QUEUES_CREATED, churn.queues_created),
             (Figure::QUEUES_DELETED, churn.queues_deleted),
         ]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each shard has one queue with the shard's id, to which this many messages were published.
+    fn leading(shards: &[(u32, u64)]) -> Queues {
+        let levels = shards.iter().map(|&(shard, ready)| QueueLevels {
+            id: QueueId(shard.into()),
+            shard: ShardId(shard),
+            ready,
+            published: ready,
+            ..QueueLevels::default()
+        });
+        Queues {
+            led: shards.iter().map(|it| it.0).collect(),
+            levels: Table::of(levels.map(|it| (it.id, it))),
+            ..Queues::default()
+        }
+    }
+
+    #[test]
+    fn gained_and_lost_shards_do_not_count_as_growth_of_a_vhost() {
+        let (before, now) = (leading(&[(1, 5), (2, 700)]), leading(&[(1, 8), (3, 9000)]));
+        let mut pending = Pending::default();
+        compare_kept_shards(&mut pending, &before, &now, |_| Owner::Vhost("/".into()));
+        let frame = pending.frame(0, 1000);
+        assert_eq!(frame.rate(Series::Vhost("/").key(), &[Figure::READY]), 3.0);
+    }
+
+    #[test]
+    fn publish_rate_stays_for_the_period_in_which_the_leader_moves() {
+        let (key, publish) = (Series::Queue(QueueId(1)).key(), Figure::of(Count::Publish));
+        let mut before = leading(&[(1, 0)]);
+        for (mut now, rate) in [
+            (leading(&[(1, 9)]), 9.0),
+            (leading(&[]), 9.0),
+            (leading(&[]), 0.0),
+        ] {
+            now.changes = Arc::new(queue_frame(&before, &now, 0, 1000));
+            assert_eq!(now.changes.rate(key, &[publish]), rate);
+            before = now;
+        }
     }
 }

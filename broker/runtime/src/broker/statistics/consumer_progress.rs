@@ -4,6 +4,8 @@
 //! node's `warren.stuck_consumer_seconds` sets. Each node lists its stuck consumers with its queue
 //! statistics, so finding them does not need the connections of the whole cluster.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use prost::Message;
 
@@ -13,6 +15,8 @@ use crate::broker::events;
 
 /// The number of stuck consumers that a node lists. It lists those that are stuck the longest.
 const LISTED_MAX: usize = 200;
+/// The number of queues with a stuck consumer that a node reports.
+const QUEUES_MAX: usize = 10_000;
 /// The bytes of a client's connection name that are listed.
 const CLIENT_NAME_BYTES_MAX: usize = 255;
 
@@ -119,20 +123,24 @@ fn counted(number: u64, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
-/// The consumers that have settled no message since `cutoff`, the longest stuck first.
+/// The consumers that have settled no message since `cutoff`, the longest stuck first, and the
+/// sorted ids of their queues.
 pub(super) fn find_stuck<'a>(
     connections: impl Iterator<Item = &'a Connection>,
     cutoff: u64,
-) -> Vec<StuckConsumer> {
+) -> (Vec<StuckConsumer>, Vec<u64>) {
     let shorten = |found: &mut Vec<(&Connection, Consumer)>| {
         found.sort_unstable_by_key(|(of, it)| (it.unsettled_since, of.session, it.number));
         found.truncate(LISTED_MAX);
     };
-    let mut found = Vec::new();
+    let (mut found, mut queues) = (Vec::new(), BTreeSet::new());
     for connection in connections {
         let channels = connection.channels.iter().filter(|it| it.unacked > 0);
         for consumer in channels.flat_map(|it| it.consumers.iter()) {
             if (1..=cutoff).contains(&consumer.unsettled_since) {
+                if queues.len() < QUEUES_MAX {
+                    queues.insert(consumer.queue);
+                }
                 found.push((connection, consumer));
             }
             if found.len() == 2 * LISTED_MAX {
@@ -141,7 +149,8 @@ pub(super) fn find_stuck<'a>(
         }
     }
     shorten(&mut found);
-    Vec::from_iter(found.iter().map(|(of, it)| StuckConsumer::of(of, it)))
+    let listed = found.iter().map(|(of, it)| StuckConsumer::of(of, it));
+    (listed.collect(), Vec::from_iter(queues))
 }
 
 impl ConsumerView<'_> {
@@ -170,6 +179,7 @@ mod tests {
     fn consumer(number: u32, unacked: u32, unsettled_since: u64) -> Consumer {
         Consumer {
             number,
+            queue: number.into(),
             tag: Bytes::from_static(b"tag"),
             prefetch: 10,
             unacked,
@@ -224,7 +234,7 @@ mod tests {
             ],
             vec![consumer(1, 10, 0), consumer(2, 10, 300), consumer(3, 0, 0)],
         ]);
-        let stuck = find_stuck([&connection].into_iter(), 280);
+        let (stuck, _) = find_stuck([&connection].into_iter(), 280);
         assert_eq!(
             Vec::from_iter(stuck.iter().map(|it| it.describe(340))),
             [
@@ -237,7 +247,8 @@ mod tests {
     #[test]
     fn only_the_consumers_that_are_stuck_the_longest_are_listed() {
         let all = (1..1000).map(|number| consumer(number, 1, u64::from(1000 - number)));
-        let stuck = find_stuck([&connection([Vec::from_iter(all)])].into_iter(), 1000);
+        let (stuck, queues) = find_stuck([&connection([Vec::from_iter(all)])].into_iter(), 1000);
         assert!(stuck.iter().map(|it| it.since).eq(1..=LISTED_MAX as u64));
+        assert!(queues.into_iter().eq(1..1000));
     }
 }

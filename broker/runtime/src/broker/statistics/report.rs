@@ -303,7 +303,7 @@ pub struct Queues {
     pub changes: Arc<Frame>,
 }
 
-/// The consumers of a node that make no progress. Both lists have a size limit.
+/// The consumers of a node that make no progress. All lists have a size limit.
 #[derive(Clone, PartialEq, Message)]
 pub struct ConsumerTroubles {
     /// The node's `warren.stuck_consumer_seconds`, or 0 for a node before 0.4.0.
@@ -311,8 +311,12 @@ pub struct ConsumerTroubles {
     pub stuck_after_seconds: u64,
     #[prost(message, repeated, tag = "2")]
     pub stuck: Vec<StuckConsumer>,
+    /// In the order of their queues.
     #[prost(message, repeated, tag = "3")]
     pub loops: Vec<RequeueLoop>,
+    /// The sorted ids of the queues with a stuck consumer, including those that `stuck` omits.
+    #[prost(uint64, repeated, tag = "4")]
+    pub stuck_queues: Vec<u64>,
 }
 
 /// The wire form of [`Queues`], with deltas instead of tables.

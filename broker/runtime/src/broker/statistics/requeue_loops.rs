@@ -1,6 +1,8 @@
 //! Messages that a consumer requeues again and again: the list of such loops, and a rate-limited
 //! log hint.
 
+use std::collections::BTreeMap;
+
 use prost::Message;
 use warren_broker_core::definitions::QueueKind;
 use warren_broker_core::ids::QueueId;
@@ -13,45 +15,53 @@ const HINTS_MAX: usize = 10;
 /// A loop has ended if no session has detected it again for this long.
 const LOOP_SECONDS: u64 = 120;
 /// The number of loops that a node lists.
-const LOOPS_MAX: usize = 100;
+const LOOPS_MAX: usize = 10_000;
 
 /// A queue with a message that a consumer keeps requeueing. Times are in seconds since 1970.
 #[derive(Clone, PartialEq, Message)]
 pub struct RequeueLoop {
     #[prost(uint64, tag = "1")]
     pub queue: u64,
-    /// The user of the consumer that was detected last.
+    /// Names the user and the connection of the consumer that was detected last.
     #[prost(string, tag = "2")]
-    pub user: String,
+    pub client: String,
     #[prost(uint64, tag = "3")]
     pub since: u64,
     #[prost(uint64, tag = "4")]
     pub last_at: u64,
 }
 
+impl RequeueLoop {
+    fn is_current(&self, now: u64) -> bool {
+        now.abs_diff(self.last_at) < LOOP_SECONDS
+    }
+}
+
 /// The loops of this node's consumers.
 #[derive(Default)]
-pub(super) struct RequeueLoops(Vec<RequeueLoop>);
+pub(super) struct RequeueLoops(BTreeMap<QueueId, RequeueLoop>);
 
 impl RequeueLoops {
-    pub(super) fn report(&mut self, queue: QueueId, user: &str, now: u64) {
-        self.current(now);
-        let known = self.0.iter().position(|it| it.queue == queue.0);
-        let since = known.map_or(now, |at| self.0.remove(at).since);
+    pub(super) fn report(&mut self, queue: QueueId, client: &str, now: u64) {
+        let known = self.0.remove(&queue).filter(|it| it.is_current(now));
+        let since = known.map_or(now, |it| it.since);
         if self.0.len() < LOOPS_MAX {
-            self.0.push(RequeueLoop {
-                queue: queue.0,
-                user: user.to_owned(),
-                since,
-                last_at: now,
-            });
+            self.0.insert(
+                queue,
+                RequeueLoop {
+                    queue: queue.0,
+                    client: client.to_owned(),
+                    since,
+                    last_at: now,
+                },
+            );
         }
     }
 
     /// Forgets the loops that have ended, and returns the others.
-    pub(super) fn current(&mut self, now: u64) -> &[RequeueLoop] {
-        self.0.retain(|it| now.abs_diff(it.last_at) < LOOP_SECONDS);
-        &self.0
+    pub(super) fn current(&mut self, now: u64) -> Vec<RequeueLoop> {
+        self.0.retain(|_, it| it.is_current(now));
+        self.0.values().cloned().collect()
     }
 }
 
@@ -104,7 +114,7 @@ mod tests {
             loops.report(QueueId(1), "ann", now);
             assert!(loops.current(now).iter().map(|it| it.since).eq([since]));
         }
-        (2..500).for_each(|id| loops.report(QueueId(id), "ann", 1239));
+        (2..2 * LOOPS_MAX as u64).for_each(|id| loops.report(QueueId(id), "ann", 1239));
         assert_eq!(loops.current(1239).len(), LOOPS_MAX);
         assert!(loops.current(1359).is_empty());
     }

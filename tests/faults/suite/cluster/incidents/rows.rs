@@ -210,6 +210,7 @@ fn shrink(site: &mut Site<'_>) -> Result<()> {
 fn restart_in_turn(site: &mut Site<'_>) -> Result<()> {
     for at in 1..NODES {
         site.take(at)?.stop()?;
+        site.tools.must_report_restart()?;
         site.start_stopped()?;
         site.settle()?;
     }

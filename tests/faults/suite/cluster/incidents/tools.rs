@@ -167,6 +167,14 @@ impl Tools {
         must_advise_safely(&doctor, verdict, kind)
     }
 
+    /// Fails unless `doctor` warns of a restart, and no tool reports an error.
+    pub(super) fn must_report_restart(&self) -> Result<()> {
+        let (_, doctor) = self.command("doctor --only security")?;
+        let checks = texts(&doctor["findings"], "check");
+        ensure!(checks.contains(&"node-restarting"), "doctor: {doctor}");
+        self.must_raise_no_error(true)
+    }
+
     /// Fails if any tool reports more than a healthy change causes.
     pub(super) fn must_raise_no_error(&self, stops_a_node: bool) -> Result<()> {
         let is_expected =
@@ -187,9 +195,12 @@ impl Tools {
         ensure!(!fails, "cluster check: {shown}");
         let (_, doctor) = self.command("doctor --only operations")?;
         let findings = doctor["findings"].as_array().context("no findings")?;
-        for finding in findings.iter().filter(|it| it["check"] == "cluster-health") {
+        let is_error = |it: &&Value| {
+            it["check"] == "cluster-health" || (stops_a_node && it["check"] == "node-unchecked")
+        };
+        for finding in findings.iter().filter(is_error) {
             let is_lag = finding["message"].to_string().contains("lags behind");
-            ensure!(is_lag || stops_a_node, "doctor: {finding}");
+            ensure!(is_lag, "doctor: {finding}");
         }
         must_advise_safely(&doctor, Verdict::Healthy, "")
     }

@@ -46,10 +46,12 @@ export const hasOutgrown = (current: Preview, shown: Preview) =>
 
 export const OUTGROWN = "Nothing was changed, because the loss has grown. Check the new preview.";
 
-function scopeOf({ applies, exchanges, overridden, released }: Preview): string {
+function scopeOf({ applies, exchanges, overridden, released, unsuited }: Preview): string {
   const objects = `${plural(applies, "queue")}${exchanges ? ` and ${plural(exchanges, "exchange")}` : ""}`;
   return sentences([
     (applies || exchanges || !released) && `The policy will apply to ${objects}.`,
+    unsuited &&
+      `${plural(unsuited, "matching queue")} would ignore it, because of a key for another queue type.`,
     overridden && `Another policy has precedence for ${plural(overridden, "queue")}.`,
     released && `The policy will no longer apply to ${plural(released, "queue")}.`,
   ]);

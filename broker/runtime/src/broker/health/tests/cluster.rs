@@ -3,6 +3,7 @@
 use warren_cluster_core::lane::CatchUp;
 
 use super::super::assess::GRACE_MS;
+use super::super::restarts::RESTART_MS;
 use super::*;
 
 fn states(health: &Health) -> String {
@@ -69,6 +70,8 @@ fn each_incident_has_its_findings_immediately_and_after_the_grace_period() {
         (|it| it.node(2).is_behind = true, "", "node-partitioned=n2", "healthy healthy healthy"),
         (|it| it.node(2).hears = vec![1, 2], "", "nodes-disconnected", "healthy healthy healthy"),
         (|it| it.node(2).resources.memory_alarm = true, "memory-alarm=n2", SAME,
+            "healthy healthy healthy"),
+        (|it| it.node(2).symptoms_age_ms = 45_000, "", "statistics-missing=n2",
             "healthy healthy healthy"),
         (|it| it.node(2).is_complete = false, "", "statistics-missing=n2",
             "healthy healthy healthy"),
@@ -282,4 +285,24 @@ fn backup_is_stale_after_25_hours_unless_nodes_have_just_started_or_cannot_tell(
     assert!(is_stale(Some(overdue), uptime, true) && is_stale(None, uptime, true));
     assert!(!is_stale(Some(overdue + 1), uptime, true));
     assert!(!is_stale(None, 0, true) && !is_stale(None, uptime, false));
+}
+
+#[test]
+fn node_is_restarting_for_a_limited_time_after_a_graceful_shutdown_but_not_after_a_crash() {
+    let restarts = |world: &mut World, millis| world.after(millis).restarting.contains(&NodeId(3));
+    let mut world = World::new();
+    for downtime in [RESTART_MS - 1, RESTART_MS] {
+        fail_over(&mut world);
+        assert!(!restarts(&mut world, 0));
+        world.node(2).shut_down = vec![3];
+        assert!(restarts(&mut world, 0));
+        // The node has connected again, but does not respond yet.
+        world.node(2).shut_down.clear();
+        assert_eq!(restarts(&mut world, downtime), downtime < RESTART_MS);
+        world.add_node(3, 0);
+        for uptime_ms in [0, RESTART_MS] {
+            world.node(3).uptime_ms = uptime_ms;
+            assert_eq!(restarts(&mut world, 0), uptime_ms == 0);
+        }
+    }
 }

@@ -9,8 +9,9 @@ use warren_broker_core::endpoint::counters::{Count, Traffic};
 use warren_broker_core::shard::stats::QueueLevels;
 use warren_protocol::FieldTable;
 
+use super::super::report::Symptom;
 use super::super::symptoms::{Sample, Watcher};
-use super::super::{Kind, MuteRequest};
+use super::super::{Kind, MuteRequest, QueueProblems};
 use super::*;
 use crate::broker::statistics::report::{Counters, ExchangeTotals, Queues};
 use crate::broker::statistics::{RequeueLoop, StuckConsumer};
@@ -170,7 +171,7 @@ fn failed_links_and_requeue_loops_are_found() {
         kind: "shovel".to_owned(),
         name: state.to_owned(),
         state: state.to_owned(),
-        error: "login refused".to_owned(),
+        error: "login refused.".to_owned(),
         ..Link::default()
     }));
     let health = site.after(0);
@@ -275,4 +276,165 @@ fn report_survives_its_encoding() {
     let json = serde_json::to_vec(site.world.node(1)).unwrap();
     *site.world.node(1) = serde_json::from_slice(&json).unwrap();
     assert_eq!(site.world.after(0), before);
+}
+
+#[test]
+fn each_queue_has_its_problem_even_if_the_findings_do_not_list_it() {
+    let mut site = Site::new();
+    let kinds = [
+        Kind::QueueFull,
+        Kind::ConsumerStuck,
+        Kind::RequeueLoop,
+        Kind::BacklogGrowing,
+        Kind::NoConsumers,
+    ];
+    let mut queues = Vec::new();
+    for (at, kind) in kinds.repeat(30).into_iter().enumerate() {
+        let limit = if kind == Kind::QueueFull { 1 } else { 1000 };
+        let arguments = FieldTable::new().with("x-overflow", "reject-publish");
+        let id = site.declare("a", &at.to_string(), arguments.with("x-max-length", limit));
+        let troubles = &mut site.queues.troubles;
+        match kind {
+            Kind::ConsumerStuck => troubles.stuck_queues.push(id.0),
+            Kind::RequeueLoop => troubles.loops.push(RequeueLoop {
+                queue: id.0,
+                ..RequeueLoop::default()
+            }),
+            _ => {}
+        }
+        queues.push((id, kind));
+    }
+    let [idle, muted] = ["idle", "muted"].map(|it| site.declare("a", it, FieldTable::new()));
+    site.fill(muted, 1, 0);
+    site.mute(Some("a"), Some("muted"), None);
+    let [.., health] = [100, 200, 300, 400].map(|ready| {
+        for &(id, kind) in &queues {
+            site.fill(id, ready, u32::from(kind != Kind::NoConsumers));
+        }
+        site.after(15_000)
+    });
+    assert_eq!(health.count(Kind::ConsumerStuck), 30);
+    let topology = &site.world.topology;
+    let problems = QueueProblems::new(Arc::new(health), topology, site.world.now_ms);
+    let problem = |id: QueueId| {
+        let (queue, levels) = (topology.queue(id).unwrap(), site.queues.levels.get(id));
+        problems.judge(topology, queue, levels, std::iter::once(&site.queues))
+    };
+    for (id, kind) in queues {
+        assert_eq!(problem(id), Some(kind));
+    }
+    assert_eq!([idle, muted].map(problem), [None; 2]);
+}
+
+#[test]
+fn queue_is_full_if_one_more_message_would_exceed_its_size_limit() {
+    for (limit, expected) in [(1099, "queue-full=q"), (1100, "")] {
+        let mut site = Site::new();
+        let arguments = FieldTable::new().with("x-overflow", "reject-publish");
+        let id = site.declare("a", "q", arguments.with("x-max-length-bytes", limit));
+        let levels = QueueLevels {
+            id,
+            ready: 10,
+            bytes: 1000,
+            consumers: 1,
+            ..QueueLevels::default()
+        };
+        site.queues.levels.insert(id, &levels);
+        assert_eq!(kinds(&site.after(0).findings), expected);
+    }
+}
+
+#[test]
+fn pending_dead_letters_are_reported_if_their_number_does_not_fall() {
+    let mut site = Site::new();
+    let id = site.declare("a", "q", FieldTable::new());
+    let found = [5, 5, 6, 4, 4, 4, 0].map(|dead| {
+        let levels = QueueLevels {
+            id,
+            dead,
+            ..QueueLevels::default()
+        };
+        site.queues.levels.insert(id, &levels);
+        site.after(60_000).count(Kind::DeadLettersPending)
+    });
+    assert_eq!(found, [0, 0, 1, 0, 0, 1, 0]);
+}
+
+#[test]
+fn shovel_that_drops_unroutable_messages_is_reported_for_five_minutes() {
+    let mut site = Site::new();
+    site.links.push(Link {
+        vhost: "a".to_owned(),
+        kind: "shovel".to_owned(),
+        name: "s".to_owned(),
+        unroutable: 3,
+        ..Link::default()
+    });
+    assert_eq!(kinds(&site.after(0).findings), "shovel-unroutable=s");
+    assert_eq!(kinds(&site.after(300_000).findings), "");
+}
+
+#[test]
+fn remedy_for_discards_follows_their_reason() {
+    let mut site = Site::new();
+    site.declare("a", "q", FieldTable::new());
+    for (reasons, remedy) in [
+        ("maxlen", "set a dead letter exchange"),
+        ("expired, dead_letter_unroutable", "routes to a queue"),
+        ("dead_letter_cycle", "not come from"),
+        ("queue_full", "Add consumers"),
+    ] {
+        site.world.node(1).symptoms.listed = vec![Symptom {
+            kind: Kind::MessagesDiscarded,
+            vhost: "a".to_owned(),
+            name: b"q".to_vec(),
+            count: 1,
+            since_ms: 0,
+            detail: reasons.to_owned(),
+        }];
+        assert!(site.world.after(0).findings[0].remedy.contains(remedy));
+    }
+}
+
+#[test]
+fn queues_are_judged_immediately_after_a_start_and_after_an_election() {
+    let mut site = Site::new();
+    site.after(0);
+    site.add_backlogs("a", 500);
+    assert_eq!(site.after(1).count(Kind::NoConsumers), 500);
+    site.add_backlogs("b", 1);
+    site.queues.led.push(1);
+    assert_eq!(site.after(1).count(Kind::NoConsumers), 501);
+}
+
+#[test]
+fn queue_does_not_lack_consumers_while_it_is_polled_or_its_consumer_restarts() {
+    let mut site = Site::new();
+    let id = site.declare("a", "q", FieldTable::new());
+    let found = [(1, 5), (0, 5), (0, 5), (0, 9), (0, 9)].map(|(consumers, published)| {
+        let levels = QueueLevels {
+            id,
+            ready: 5,
+            consumers,
+            published,
+            ..QueueLevels::default()
+        };
+        site.queues.levels.insert(id, &levels);
+        site.after(15_000).count(Kind::NoConsumers)
+    });
+    assert_eq!(found, [0, 0, 1, 0, 1]);
+}
+
+#[test]
+fn redeliveries_to_a_crashing_consumer_are_a_loop_until_one_is_acknowledged() {
+    let (mut site, mut traffic) = (Site::new(), Traffic::default());
+    let id = site.declare("a", "q", FieldTable::new());
+    let found = [0, 0, 0, 1].map(|acked| {
+        traffic[Count::Deliver] += 4;
+        traffic[Count::Redeliver] += 4;
+        traffic[Count::Ack] += acked;
+        site.queues.traffic.insert(id, &traffic);
+        site.after(15_000).count(Kind::RequeueLoop)
+    });
+    assert_eq!(found, [0, 0, 1, 0]);
 }

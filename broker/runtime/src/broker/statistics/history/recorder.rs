@@ -18,6 +18,7 @@ use warren_cluster_core::ids::NodeId;
 
 use super::annotations::{Annotation, KnownPolicy, Member};
 use super::archive::{Archive, ArchiveCopy, Period};
+use super::legacy::{self, RecentFrames};
 use super::reporter::{PeriodReport, Reporter};
 use super::store::{History, Observation, period_at};
 use super::{Key, Past, Series};
@@ -25,6 +26,7 @@ use crate::background;
 use crate::broker::statistics::peers::answer_with;
 use crate::broker::statistics::{Snapshot, Subject};
 use crate::broker::{Broker, events};
+use crate::lock::lock;
 
 const REPORT: &str = "statistics/period";
 const ARCHIVE: &str = "statistics/archive";
@@ -75,6 +77,7 @@ pub(in crate::broker::statistics) struct Recorder {
     reports: watch::Sender<VecDeque<OwnReport>>,
     archive: Arc<Mutex<Archive>>,
     connections: Arc<Mutex<Arc<History>>>,
+    legacy: std::sync::Mutex<RecentFrames>,
 }
 
 #[derive(Clone, Copy, Message)]
@@ -105,6 +108,7 @@ impl Recorder {
     pub(in crate::broker::statistics) async fn reset(&self) {
         *self.archive.lock().await = Archive::default();
         *self.connections.lock().await = Arc::default();
+        *lock(&self.legacy) = RecentFrames::default();
     }
 
     /// The current period's report, with the increments of the reports after the `received` one.
@@ -144,6 +148,16 @@ pub(in crate::broker::statistics) fn start(broker: &Arc<Broker>, cluster: &Clust
         let encode = move || Bytes::from(history.extract(first, key.map(Key)).encode_to_vec());
         background::spawn(encode).await.ok()
     });
+    answer_with(
+        broker,
+        cluster,
+        legacy::TOPIC,
+        |broker, request| async move {
+            let frames = lock(&broker.statistics.recorder.legacy).clone();
+            let encode = move || frames.answer(request, events::now_millis());
+            background::spawn(encode).await.ok()?
+        },
+    );
     let reports = broker.statistics.recorder.reports.subscribe();
     tokio::spawn(keep(Arc::downgrade(broker), reports));
 }
@@ -274,7 +288,9 @@ impl Broker {
                     kept.drain(..kept.len().saturating_sub(REPORTS_KEPT));
                 });
             }
-            let frame = &snapshot.connections.changes;
+            let frame = &*snapshot.connections.changes;
+            let frames = [&summary.changes, &*snapshot.queues.changes, frame];
+            lock(&broker.statistics.recorder.legacy).record(topology.cluster_version(), frames);
             let seen = Observation {
                 increments: frame.changes.iter().collect(),
                 is_counted: true,

@@ -139,6 +139,7 @@ fn node_without_discards_differs_from_a_node_that_does_not_count_them() {
         let now = Queues {
             discards,
             troubles: ConsumerTroubles {
+                stuck_queues: vec![1],
                 stuck_after_seconds: 60,
                 ..ConsumerTroubles::default()
             },
