@@ -154,9 +154,11 @@ pub(crate) fn statistics_order_consumers_consistently_and_sum_all_objects(
         anyhow::Ok(clients)
     })?;
     let all = json!({ format!("/{}/queue/name", CLIENTS - 1): "shared" });
-    let first = shows(trio.node(0), "/api/consumers", &all)?;
+    // Other fields, such as `unsettled_seconds`, change between two requests.
+    let consumers = "/api/consumers?columns=consumer_tag,channel_details,queue";
+    let first = shows(trio.node(0), consumers, &all)?;
     for node in [1, 2] {
-        let other = shows(trio.node(node), "/api/consumers", &all)?;
+        let other = shows(trio.node(node), consumers, &all)?;
         ensure!(other == first, "{other} beside {first}");
     }
     for (name, each) in [
