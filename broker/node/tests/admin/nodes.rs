@@ -2,6 +2,7 @@
 
 use tonic::{Code, Streaming};
 use warren_broker_core::definitions::changes::queue_shard;
+use warren_cluster_core::ids::ShardId;
 
 use super::*;
 use warren_api::admin_v1::cluster_client::ClusterClient;
@@ -319,6 +320,12 @@ async fn a_shard_without_a_survivor_starts_empty_and_new_queues_avoid_dead_shard
     let lost = on(&shards(&mut client(&nodes[0]).await).await[1]);
     let id = (1..=4).find(|id| !lost.contains(id)).expect("one of four");
     let left = nodes.remove(id as usize - 1);
+    // A replica that was moved away counts as a survivor until its node has deleted it.
+    eventually("the node has no replica of shard 1", async || {
+        let status = left.broker.lane().shard_status(ShardId(1));
+        status.is_none_or(|it| it.replica.is_none())
+    })
+    .await;
     for dead in nodes {
         gone(dead).await;
     }
