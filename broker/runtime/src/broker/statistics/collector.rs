@@ -245,6 +245,9 @@ impl Collector {
                 self.read_changes(broker, shard, &mut slice);
             }
         }
+        for replica in &mut raw_statistics.replicas {
+            replica.is_uncounted = !raw_statistics.led.contains(&replica.shard);
+        }
         raw_statistics
     }
 
@@ -471,6 +474,7 @@ impl RawStatistics {
             applied: status.applied.0.0,
             checkpoint: checkpoint.map(|it| it.0),
             commit_micros: if leads { commit_micros } else { 0 },
+            is_uncounted: true,
         });
     }
 }

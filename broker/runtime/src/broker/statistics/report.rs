@@ -286,6 +286,10 @@ pub struct Replica {
     /// The commit latency of the last entry that it committed as the leader.
     #[prost(uint64, tag = "8")]
     pub commit_micros: u64,
+    /// The node's totals lack the shard's queues. That also holds for a new leader until it has
+    /// reconciled its queues and restored all claims. Releases before 0.4.0 do not report this.
+    #[prost(bool, tag = "9")]
+    pub is_uncounted: bool,
 }
 
 /// A node's statistics of queues. Unused queues are omitted.

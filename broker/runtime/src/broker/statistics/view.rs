@@ -175,7 +175,12 @@ fn leaders(nodes: &[NodeView]) -> ById<u32, usize> {
         let replicas = node.summary.as_ref().map_or(&[][..], |it| &it.replicas);
         let led = match &node.queues {
             Some(queues) => queues.led.clone(),
-            None => Vec::from_iter(replicas.iter().filter(|it| it.leads).map(|it| it.shard)),
+            None => {
+                // The shard of a node's exclusive and transient queues has no replica.
+                let own = node.summary.as_ref().map(|_| ShardId::queues_of(node.id).0);
+                let logged = replicas.iter().filter(|it| it.leads).map(|it| it.shard);
+                Vec::from_iter(logged.chain(own))
+            }
         };
         let term = |shard| {
             replicas
@@ -216,7 +221,16 @@ impl View {
     /// Whether a leader has reported for every queue. Otherwise the totals of messages are too low.
     pub fn has_all_queues(&self) -> bool {
         let mut shards = self.topology.queue_counts();
-        shards.all(|(shard, queues)| queues == 0 || self.leader(shard).is_some())
+        shards.all(|(shard, queues)| queues == 0 || self.is_counted(shard))
+    }
+
+    /// Whether the summary of the shard's leader includes the shard's messages.
+    fn is_counted(&self, shard: ShardId) -> bool {
+        let summary = self.leader(shard).and_then(|it| it.summary.as_ref());
+        summary.is_some_and(|summary| {
+            let mut replicas = summary.replicas.iter();
+            !replicas.any(|it| it.shard == shard.0 && it.is_uncounted)
+        })
     }
 
     pub fn node(&self, id: NodeId) -> Option<&NodeView> {
@@ -404,6 +418,7 @@ impl NodeView {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::broker::statistics::report::Replica;
 
     /// A view of one shard on two nodes. Each element has the shards that a node reports as led.
     fn view(reports: [Option<Vec<u32>>; 2]) -> View {
@@ -429,6 +444,34 @@ mod tests {
             nodes,
             members: ById::from_iter([(1, ids.to_vec())]),
         }
+    }
+
+    #[test]
+    fn shard_is_not_counted_until_its_new_leader_reports_its_queues() {
+        for is_uncounted in [true, false] {
+            let replica = Replica {
+                shard: 1,
+                leads: true,
+                is_uncounted,
+                ..Replica::default()
+            };
+            let mut view = view([None, None]);
+            view.nodes[0].summary = Some(Arc::new(Summary {
+                replicas: vec![replica],
+                ..Summary::default()
+            }));
+            view.leaders = leaders(&view.nodes);
+            assert_eq!(view.is_counted(ShardId(1)), !is_uncounted);
+        }
+    }
+
+    #[test]
+    fn exclusive_queues_are_counted_if_their_node_has_sent_a_summary() {
+        let mut view = view([None, None]);
+        view.nodes[0].summary = Some(Arc::default());
+        view.leaders = leaders(&view.nodes);
+        assert!(view.is_counted(ShardId::queues_of(NodeId(1))));
+        assert!(!view.is_counted(ShardId::queues_of(NodeId(2))));
     }
 
     #[test]
