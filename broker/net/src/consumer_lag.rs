@@ -10,10 +10,10 @@
 use std::collections::BTreeMap;
 use std::task::Poll;
 
+use warren_broker_core::client::{SessionInfo, State};
 use warren_broker_core::dispatch::work::{Item, Work};
 use warren_broker_core::exception::resource;
 use warren_broker_core::ids::QueueId;
-use warren_broker_core::session::{SessionInfo, State};
 use warren_broker_core::shard::input::{Input, Window};
 use warren_broker_core::topology::Topology;
 use warren_runtime::broker::lagging_queues::{LaggingConsumer, LaggingQueues};
