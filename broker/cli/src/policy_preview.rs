@@ -174,7 +174,8 @@ fn summary(it: &proto::PreviewPolicyResponse) -> Vec<String> {
         (is_known && !removes, "No message would be removed immediately.".to_owned()),
         (it.expiring_queues > 0, format!("{} with {} would be deleted unless a client uses them.",
             queues(it.expiring_queues), counted(it.expiring_messages, "message"))),
-        (it.unknown_queues > 0, format!("The loss is unknown for {} whose leader did not report.",
+        (it.unknown_queues > 0, format!("The loss is unknown for {} whose length or dead letters \
+            could not be checked.",
             queues(it.unknown_queues))),
         (it.unchecked > 0, format!("The time limit left {} queues and exchanges unchecked.",
             it.unchecked)),

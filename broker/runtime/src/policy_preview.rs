@@ -7,7 +7,6 @@
 //! - A number that cannot be determined is reported as unknown.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -20,7 +19,9 @@ use warren_broker_core::definitions::{ParameterRow, PolicyKey, PolicyKind, Polic
 use warren_broker_core::interchange::parameter_to_json;
 use warren_broker_core::operations::{Actor, Answer, Operation, Refusal, policies};
 use warren_broker_core::shard::stream::{Start, StreamAnswer, StreamRequest};
-use warren_broker_core::topology::policy_change::{Backlog, PolicyChange, QueueImpact, Relation};
+use warren_broker_core::topology::policy_change::{
+    Backlog, FilledTargets, PolicyChange, QueueImpact, Relation,
+};
 use warren_broker_core::topology::{Queue, Topology};
 use warren_cluster_core::ids::ShardId;
 use warren_protocol::FieldValue;
@@ -165,20 +166,15 @@ impl Survey {
         let (vhost, began) = (self.change.vhost().clone(), Instant::now());
         self.totals.unchecked = (vhost.queues().len() + vhost.exchanges().len()) as u64;
         let has_time = || began.elapsed() < MATCHING_TIME_MAX;
-        let mut targets = BTreeMap::new();
+        let mut filled = FilledTargets::default();
         for queue in vhost.queues().take_while(|_| has_time()) {
             self.totals.unchecked -= 1;
             self.totals.unsuited += u64::from(self.change.is_unsuited(queue));
             let Some(mut impact) = self.change.impact(queue, || backlog(view, queue)) else {
                 continue;
             };
-            if let Some(target) = &impact.limited_target {
-                let filled = targets.entry(target.id());
-                let filled = filled.or_insert_with(|| backlog(view, target));
-                let source = backlog(view, queue);
-                self.change
-                    .fill_target(&mut impact, source, filled.as_mut());
-            }
+            self.change
+                .fill_targets(&mut impact, &mut filled, |it| backlog(view, it));
             if impact.uncounted_age.is_some() {
                 if self.streams.len() < STREAMS_MAX {
                     self.streams.push(impact);

@@ -9,16 +9,19 @@
 mod dead_letters;
 mod warning;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use warren_cluster_core::rows::Version;
 use warren_protocol::FieldValue;
 
+use self::dead_letters::Fate;
 pub use self::warning::Warning;
 use super::{Exchange, Policy, Queue, Topology, Vhost};
 use crate::definitions::{
     Overflow, PolicyKey, PolicyKind, PolicyRow, QueueOptions, Retention, policy_settings,
 };
+use crate::ids::QueueId;
 
 /// A change of one policy that has not been made.
 pub struct PolicyChange {
@@ -48,6 +51,10 @@ pub struct Backlog {
     pub dead: u64,
     pub consumers: u32,
 }
+
+/// The predicted contents of the dead letter queues that have a length limit.
+#[derive(Default)]
+pub struct FilledTargets(BTreeMap<QueueId, Option<Backlog>>);
 
 /// How the changed policy relates to a queue after the change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -81,9 +88,10 @@ pub struct QueueImpact {
     pub removed: Option<u64>,
     /// The pending dead letters that the queue stops keeping, or `None` if that is unknown.
     pub abandoned: Option<u64>,
-    /// A queue that receives the removed messages, and loses those beyond its own length limit. The
-    /// caller passes its contents to [`PolicyChange::fill_target`], which sets `displaced`.
-    pub limited_target: Option<Arc<Queue>>,
+    /// The queues with a length limit that receive the removed messages, until
+    /// [`PolicyChange::fill_targets`] has added their losses to `displaced`.
+    limited_targets: Vec<Arc<Queue>>,
+    /// The messages that are lost because of the dead letters, or `None` if that is unknown.
     pub displaced: Option<u64>,
     /// `removed` assumes that all messages have the average size, or `abandoned` that none of the
     /// dead letters is routable.
@@ -223,7 +231,7 @@ impl PolicyChange {
             ready: backlog.map(|it| it.ready),
             removed: Some(0),
             abandoned: Some(0),
-            limited_target: None,
+            limited_targets: Vec::new(),
             displaced: Some(0),
             is_estimate: false,
             is_dead_lettered: false,
@@ -290,11 +298,10 @@ impl PolicyChange {
             }
             return;
         };
-        let (is_certain, targets) = (targets.is_certain, targets.queues);
         let is_self = |it: &&Arc<Queue>| it.id() == impact.queue.id();
         // A message that was published to the default exchange has the queue's name as its key.
         let returns = target.exchange.is_empty() && target.routing_key.is_none();
-        if returns || (!targets.is_empty() && targets.iter().all(is_self)) {
+        if returns || (!targets.is_partial && targets.queues.iter().all(is_self)) {
             impact.warnings.push(Warning::DeadLetterCycle);
             return;
         }
@@ -302,59 +309,60 @@ impl PolicyChange {
         if impact.removed == Some(0) {
             return;
         }
-        if !is_certain {
+        if !targets.is_certain {
             let warning = Warning::RouteDependsOnMessage { exchange };
             impact.warnings.push(warning);
         }
-        let id = impact.queue.id();
-        let expiring = targets.iter().find(|it| {
+        if !targets.is_certain || targets.is_partial {
+            impact.displaced = None;
+        }
+        let source = Arc::clone(&impact.queue);
+        let others = || targets.queues.iter().filter(|it| it.id() != source.id());
+        let expiring = others().find(|it| {
             let has_ttl = self.after.topology.options(it).message_ttl.is_some();
-            it.id() != id && has_ttl && self.after.loses_overflow(it, &impact.queue)
+            has_ttl && self.after.fate_of_overflow(it, &source) == Fate::Lost
         });
         let warning = expiring.map(|it| Warning::TargetHasTtl {
             queue: it.name.to_text(),
         });
         impact.warnings.extend(warning);
-        let limited = targets.iter().find(|it| {
-            let options = self.after.topology.options(it);
-            let has_limit = options.max_length.is_some() || options.max_length_bytes.is_some();
-            it.id() != id && has_limit && options.overflow == Overflow::DropHead
-        });
-        let warning = limited.map(|it| Warning::TargetIsLimited {
-            queue: it.name.to_text(),
-        });
-        impact.warnings.extend(warning);
-        let losing = limited.filter(|it| self.after.loses_overflow(it, &impact.queue));
-        impact.limited_target = losing.map(|it| Arc::clone(it));
+        for limited in others().filter(|it| self.after.drops_head(it)) {
+            let queue = limited.name.to_text();
+            impact.warnings.push(Warning::TargetIsLimited { queue });
+            impact.limited_targets.push(Arc::clone(limited));
+        }
     }
 
-    /// Adds the dead letters of a queue to the backlog of its limited target, and counts the
-    /// messages that the target then loses. Queues with the same target share that backlog.
-    pub fn fill_target(
+    /// Adds the dead letters of a queue to the backlogs of its limited targets, and counts the
+    /// messages that those then lose. All queues of a preview share `filled`, because they can
+    /// have the same targets.
+    pub fn fill_targets(
         &self,
         impact: &mut QueueImpact,
-        source: Option<Backlog>,
-        target: Option<&mut Backlog>,
+        filled: &mut FilledTargets,
+        backlog: impl Fn(&Queue) -> Option<Backlog>,
     ) {
-        let Some(queue) = impact.limited_target.take() else {
-            return;
-        };
-        let (Some(removed), Some(source), Some(target)) = (impact.removed, source, target) else {
-            impact.displaced = None;
-            return;
-        };
-        let options = self.after.topology.options(&queue);
-        let excess = |it: Backlog| {
-            let by_count = options.max_length.map(|max| it.ready.saturating_sub(max));
-            let by_size = options.max_length_bytes.map(|max| beyond_bytes(it, max));
-            by_count.max(by_size).unwrap_or(0)
-        };
-        let before = excess(*target);
-        target.ready += removed;
-        target.ready_bytes += removed * (source.ready_bytes / source.ready.max(1));
-        impact.displaced = Some(excess(*target).saturating_sub(before));
-        // The target's consumers may take some of the messages in time.
-        impact.is_estimate |= impact.displaced > Some(0);
+        for queue in std::mem::take(&mut impact.limited_targets) {
+            let target = filled
+                .0
+                .entry(queue.id())
+                .or_insert_with(|| backlog(&queue));
+            let overflow = match (impact.removed, backlog(&impact.queue), target) {
+                (Some(removed), Some(source), Some(target)) => {
+                    let options = self.after.topology.options(&queue);
+                    Some(fill(target, &options, removed, source))
+                }
+                _ => None,
+            };
+            let lost = match self.after.fate_of_overflow(&queue, &impact.queue) {
+                Fate::Kept => Some(0),
+                Fate::Lost => overflow,
+                Fate::Unknown => overflow.filter(|it| *it == 0),
+            };
+            impact.displaced = impact.displaced.zip(lost).map(|(a, b)| a + b);
+            // The target's consumers may take some of the messages in time.
+            impact.is_estimate |= lost > Some(0);
+        }
     }
 
     /// The queue's settings whose effective values change, in the order of their keys.
@@ -420,6 +428,19 @@ fn tightened<T: Ord + Copy>(before: Option<T>, after: Option<T>) -> Option<T> {
 fn beyond_bytes(backlog: Backlog, limit: u64) -> u64 {
     let excess = u128::from(backlog.ready_bytes.saturating_sub(limit));
     (excess * u128::from(backlog.ready)).div_ceil(u128::from(backlog.ready_bytes.max(1))) as u64
+}
+
+/// Adds `count` messages of `source` to `target`, and returns how many more exceed its limits.
+fn fill(target: &mut Backlog, options: &QueueOptions, count: u64, source: Backlog) -> u64 {
+    let excess = |it: Backlog| {
+        let by_count = options.max_length.map(|max| it.ready.saturating_sub(max));
+        let by_size = options.max_length_bytes.map(|max| beyond_bytes(it, max));
+        by_count.max(by_size).unwrap_or(0)
+    };
+    let before = excess(*target);
+    target.ready += count;
+    target.ready_bytes += count * (source.ready_bytes / source.ready.max(1));
+    excess(*target).saturating_sub(before)
 }
 
 fn trim_stream(

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::Side;
-use crate::definitions::{DeadLetterTarget, DestinationKind, ExchangeKind};
+use crate::definitions::{DeadLetterTarget, DestinationKind, ExchangeKind, Overflow};
 use crate::topology::{Queue, RouteBuffer};
 
 /// The number of exchanges that are followed, and of bindings or queues that are read from each.
@@ -11,19 +11,48 @@ const FOLLOWED_MAX: usize = 16;
 
 #[derive(Default)]
 pub(super) struct Targets<'a> {
-    /// Some of the queues that dead letters can reach.
+    /// The queues that dead letters can reach, each listed once.
     pub(super) queues: Vec<&'a Arc<Queue>>,
     /// Every dead letter reaches a queue, whatever its routing key and headers are.
     pub(super) is_certain: bool,
+    /// Dead letters can reach further queues, which are not listed.
+    pub(super) is_partial: bool,
+}
+
+/// What happens to the messages that a dead letter queue removes itself.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fate {
+    Kept,
+    Lost,
+    /// It depends on the messages, or on the contents of further queues.
+    Unknown,
 }
 
 impl Side {
-    /// Whether `queue` loses the dead letters from `source` that exceed its length limit or TTL.
-    pub(super) fn loses_overflow(&self, queue: &Queue, source: &Queue) -> bool {
+    /// Whether the queue removes its oldest messages when it is full.
+    pub(super) fn drops_head(&self, queue: &Queue) -> bool {
+        let options = self.topology.options(queue);
+        let has_limit = options.max_length.is_some() || options.max_length_bytes.is_some();
+        has_limit && options.overflow == Overflow::DropHead
+    }
+
+    /// The fate of the dead letters from `source` that exceed the length limit or TTL of `queue`.
+    pub(super) fn fate_of_overflow(&self, queue: &Queue, source: &Queue) -> Fate {
         let target = self.topology.options(queue).dead_letters;
-        let targets = target.and_then(|it| self.targets(&it));
+        let Some(next) = target.and_then(|it| self.targets(&it)) else {
+            return Fate::Lost;
+        };
         let is_cycle = |it: &&Arc<Queue>| [queue.id(), source.id()].contains(&it.id());
-        targets.is_none_or(|it| it.queues.iter().all(is_cycle))
+        let may_lose = |it: &&Arc<Queue>| is_cycle(it) || self.drops_head(it);
+        if next.is_partial {
+            Fate::Unknown
+        } else if next.queues.iter().all(is_cycle) {
+            Fate::Lost
+        } else if next.is_certain && !next.queues.iter().any(may_lose) {
+            Fate::Kept
+        } else {
+            Fate::Unknown
+        }
     }
 
     /// `None` if no dead letter can be routed.
@@ -39,11 +68,12 @@ impl Side {
         (!queues.is_empty()).then_some(Targets {
             queues,
             is_certain: true,
+            is_partial: route.destinations().len() > FOLLOWED_MAX,
         })
     }
 
     fn follow_bindings(&self, first: &[u8]) -> Option<Targets<'_>> {
-        let (mut targets, mut has_more) = (Targets::default(), false);
+        let mut targets = Targets::default();
         // Each exchange has a flag for whether all messages without another route reach it.
         let mut pending = vec![(first, true)];
         for _ in 0..FOLLOWED_MAX {
@@ -67,9 +97,12 @@ impl Side {
                     targets.is_certain |= gets_all && matches_all;
                 }
             }
-            has_more |= exchange.is_default() || bindings.next().is_some();
+            targets.is_partial |= exchange.is_default() || bindings.next().is_some();
             pending.extend(exchange.alternate().map(|it| (it, gets_all)));
         }
-        (has_more || !pending.is_empty() || !targets.queues.is_empty()).then_some(targets)
+        targets.is_partial |= !pending.is_empty();
+        targets.queues.sort_unstable_by_key(|it| it.id());
+        targets.queues.dedup_by_key(|it| it.id());
+        (targets.is_partial || !targets.queues.is_empty()).then_some(targets)
     }
 }

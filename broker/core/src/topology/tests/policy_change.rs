@@ -2,7 +2,9 @@
 
 use super::*;
 use crate::definitions::{ApplyTo, PolicyKey, PolicyKind, PolicyRow, STREAMS_SINCE};
-use crate::topology::policy_change::{Backlog, PolicyChange, QueueImpact, Relation, Warning};
+use crate::topology::policy_change::{
+    Backlog, FilledTargets, PolicyChange, QueueImpact, Relation, Warning,
+};
 
 /// 1,000 messages of 10 bytes.
 const BACKLOG: Backlog = Backlog {
@@ -163,16 +165,91 @@ fn policy_that_also_limits_the_dead_letter_queue_is_pointed_out() {
         kinds(&found),
         ["length-limit", "dead-letter-target-limited"]
     );
-    let dropped = |target: Option<&mut Backlog>| {
-        let mut found = found.clone();
-        change.fill_target(&mut found, Some(BACKLOG), target);
-        found.dropped()
-    };
     // The second source finds the target full.
-    let mut target = Backlog::default();
-    assert_eq!(dropped(Some(&mut target)), Some(800));
-    assert_eq!(dropped(Some(&mut target)), Some(900));
-    assert_eq!(dropped(None), None);
+    let (mut filled, empty) = (FilledTargets::default(), Some(Backlog::default()));
+    assert_eq!(dropped_with(&change, &mut filled, empty), Some(800));
+    assert_eq!(dropped_with(&change, &mut filled, empty), Some(900));
+    assert_eq!(
+        dropped_with(&change, &mut FilledTargets::default(), None),
+        None
+    );
+}
+
+/// The loss that `q` causes if every other queue has the backlog `others`.
+fn dropped_with(
+    change: &PolicyChange,
+    filled: &mut FilledTargets,
+    others: Option<Backlog>,
+) -> Option<u64> {
+    let mut found = impact(change, "q", Some(BACKLOG)).expect("matches");
+    let source = found.queue.id();
+    change.fill_targets(&mut found, filled, |it| {
+        if it.id() == source {
+            Some(BACKLOG)
+        } else {
+            others
+        }
+    });
+    found.dropped()
+}
+
+#[test]
+fn every_limited_target_counts_once_and_too_many_targets_make_the_loss_unknown() {
+    for (count, dropped) in [(1, Some(0)), (3, Some(1600)), (17, None)] {
+        let mut world = world(&[
+            ("small", policy("^target", 0, limit(100))),
+            ("large", policy("^target0$", 1, limit(5000))),
+        ]);
+        for name in (0..count).map(|n| format!("target{n}")) {
+            world.queue(Store::Replicated, &name, true);
+            for key in ["a", "b"] {
+                let bound = Bound {
+                    source: "amq.fanout".to_owned(),
+                    destination: name.clone(),
+                    kind: DestinationKind::Queue,
+                    key: key.to_owned(),
+                    arguments: FieldTable::new(),
+                };
+                world.bind(Store::Replicated, &bound, true);
+            }
+        }
+        let plain = limit(100).with("dead-letter-exchange", "amq.fanout");
+        for definition in [plain.clone().with("dead-letter-routing-key", "k"), plain] {
+            let change = change(&world, "p", Some(policy("^q$", 0, definition)));
+            let (mut filled, empty) = (FilledTargets::default(), Some(Backlog::default()));
+            assert_eq!(
+                dropped_with(&change, &mut filled, empty),
+                dropped,
+                "{count}"
+            );
+        }
+    }
+}
+
+#[test]
+fn loss_is_unknown_if_a_target_overflows_into_another_limited_queue() {
+    let passes_to = |messages: i32, queue: &'static str| {
+        let definition = limit(messages).with("dead-letter-exchange", "");
+        definition.with("dead-letter-routing-key", queue)
+    };
+    for (room, last, dropped) in [
+        (100, "limited", None),
+        (900, "limited", Some(0)),
+        (100, "endless", Some(0)),
+    ] {
+        let mut world = world(&[
+            ("middle", policy("^dead$", 0, passes_to(room, last))),
+            ("last", policy("^limited$", 0, limit(100))),
+        ]);
+        world.queue(Store::Replicated, last, true);
+        let change = change(&world, "p", Some(policy("^q$", 0, passes_to(100, "dead"))));
+        let (mut filled, empty) = (FilledTargets::default(), Some(Backlog::default()));
+        assert_eq!(
+            dropped_with(&change, &mut filled, empty),
+            dropped,
+            "{room} {last}"
+        );
+    }
 }
 
 #[test]
@@ -340,7 +417,12 @@ fn dead_letters_are_followed_through_bound_and_alternate_exchanges() {
         let change = change(&world, "p", Some(policy("^q$", 0, definition)));
         let found = impact(&change, "q", Some(BACKLOG)).expect("matches");
         assert_eq!(kinds(&found).get(1).copied(), warning, "{exchange}");
-        assert_eq!(found.dropped() == Some(900), warning == UNROUTABLE);
+        let dropped = match warning {
+            None => Some(0),
+            UNROUTABLE => Some(900),
+            Some(_) => None,
+        };
+        assert_eq!(found.dropped(), dropped, "{exchange}");
     }
     let vhost = world.topology.vhost("/").expect("exists");
     let unchanged = vhost.exchange(b"by-policy").expect("exists");

@@ -24,7 +24,7 @@ export function lossOf(preview: Preview): string {
     expiring_queues &&
       `Unless a client uses them in time, this deletes ${plural(expiring_queues, "queue")} with ${plural(expiring_messages, "message")}.`,
     unknown_queues &&
-      `The loss is unknown for ${plural(unknown_queues, "queue")} whose leader did not report.`,
+      `The loss is unknown for ${plural(unknown_queues, "queue")} whose length or dead letters could not be checked.`,
     unchecked &&
       `The preview reached its time limit before it had checked ${formatCount(unchecked)} queues and exchanges.`,
   ]);
