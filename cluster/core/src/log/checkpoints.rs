@@ -20,6 +20,17 @@ use crate::machine::CheckpointWriter;
 const WRITE_BYTES: usize = 256 << 10;
 /// The machine pauses its checkpoint while this many bytes wait for the disk.
 const WAITING_BYTES_LIMIT: usize = 2 << 20;
+/// A shard aims to write this many bytes of log per byte of its checkpoints.
+const LOG_BYTES_PER_BYTE: u64 = 32;
+/// That aim extends the interval by at most this factor, because a restart applies the entries.
+const EXTENSION_MAX: u64 = 4;
+
+/// The bytes of a shard's log between a checkpoint of `previous_bytes` and the next one.
+pub(super) fn interval(bytes_min: u64, previous_bytes: u64) -> u64 {
+    (LOG_BYTES_PER_BYTE * previous_bytes)
+        .clamp(bytes_min, bytes_min.saturating_mul(EXTENSION_MAX))
+        .max(2 * previous_bytes)
+}
 
 #[derive(Default)]
 pub(super) struct Checkpoints {
@@ -274,5 +285,17 @@ impl Writing {
             }
             Phase::Writing | Phase::Synced | Phase::Renaming => None,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn interval_grows_with_the_checkpoint_and_is_at_least_twice_its_size() {
+        let intervals = [0, 1, 2, 32, 100].map(|previous| interval(16, previous));
+        assert_eq!(intervals, [16, 32, 64, 64, 200]);
+        assert_eq!(interval(u64::MAX, 1), u64::MAX);
     }
 }

@@ -89,8 +89,8 @@ pub struct Options {
     pub recent_bytes: u64,
     /// The size of the cache of bodies that were read from the disk.
     pub read_cache_bytes: u64,
-    /// A shard's checkpoint is due after this many bytes of log, or after twice the previous
-    /// checkpoint's size if that is more.
+    /// A shard with a small checkpoint gets the next one after this many bytes of log. Larger
+    /// checkpoints are further apart.
     pub checkpoint_bytes: u64,
     /// Entries count as persisted when they are written, not when they are synced.
     pub confirms_before_sync: bool,
@@ -546,8 +546,9 @@ impl Log {
 
     fn due(&self) -> Option<ShardId> {
         let has_much_log = |(shard, bytes): &(&ShardId, &u64)| {
-            let twice = 2 * self.checkpoints.bytes(**shard);
-            self.may_checkpoint(**shard) && **bytes > self.options.checkpoint_bytes.max(twice)
+            let previous = self.checkpoints.bytes(**shard);
+            let interval = checkpoints::interval(self.options.checkpoint_bytes, previous);
+            self.may_checkpoint(**shard) && **bytes > interval
         };
         let long = || {
             self.appended
