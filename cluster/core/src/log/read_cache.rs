@@ -9,6 +9,7 @@
 //! - Each reader is notified exactly once, when its body is in memory or known to be corrupt.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 
 use bytes::Bytes;
 
@@ -109,22 +110,32 @@ impl Extents {
         self.bytes
     }
 
+    /// Returns a cached body. A small body is copied, so that it does not keep the whole extent in
+    /// memory while it waits for a slow socket (rule 14).
     pub(super) fn get(&mut self, place: BodyLocation, len: u32) -> Option<Bytes> {
-        if let Some((start, bytes)) = &self.last
-            && let Some(found) = body(*start, bytes, place, len)
-        {
-            return Some(found);
+        let (extent, span) = self.find(place, len)?;
+        if span.len() * 4 < extent.len() {
+            return Some(Bytes::copy_from_slice(&extent[span]));
         }
-        let (start, bytes) = self.cache.range(..=place).next_back()?;
-        let found = body(*start, bytes, place, len)?;
-        self.last = Some((*start, bytes.clone()));
-        Some(found)
+        Some(extent.slice(span))
     }
 
     /// Like [`Self::get`], but the result shares the extent's buffer however small it is.
-    pub(super) fn peek(&self, place: BodyLocation, len: u32) -> Option<Bytes> {
+    pub(super) fn peek(&mut self, place: BodyLocation, len: u32) -> Option<Bytes> {
+        let (extent, span) = self.find(place, len)?;
+        Some(extent.slice(span))
+    }
+
+    /// The extent that contains a body, and the body's range in it.
+    fn find(&mut self, place: BodyLocation, len: u32) -> Option<(&Bytes, Range<usize>)> {
+        let last = self.last.as_ref();
+        if let Some(found) = last.and_then(|(start, bytes)| span(*start, bytes, place, len)) {
+            return self.last.as_ref().map(|(_, bytes)| (bytes, found));
+        }
         let (start, bytes) = self.cache.range(..=place).next_back()?;
-        Some(bytes.slice(span(*start, bytes, place, len)?))
+        let found = span(*start, bytes, place, len)?;
+        self.last = Some((*start, bytes.clone()));
+        Some((bytes, found))
     }
 
     pub(super) fn want(&mut self, shard: ShardId, key: u64, place: BodyLocation, len: u32) {
@@ -520,28 +531,13 @@ impl Reading {
     }
 }
 
-fn span(
-    start: BodyLocation,
-    bytes: &Bytes,
-    place: BodyLocation,
-    len: u32,
-) -> Option<std::ops::Range<usize>> {
+fn span(start: BodyLocation, bytes: &Bytes, place: BodyLocation, len: u32) -> Option<Range<usize>> {
     if start.segment != place.segment {
         return None;
     }
     let from = place.offset.checked_sub(start.offset)? as usize;
     let to = from + len as usize;
     (to <= bytes.len()).then_some(from..to)
-}
-
-/// Extracts a body from an extent. A small body is copied, so that it does not keep the whole
-/// extent in memory while it waits for a slow socket (rule 14).
-fn body(start: BodyLocation, bytes: &Bytes, place: BodyLocation, len: u32) -> Option<Bytes> {
-    let span = span(start, bytes, place, len)?;
-    if span.len() * 4 < bytes.len() {
-        return Some(Bytes::copy_from_slice(&bytes[span]));
-    }
-    Some(bytes.slice(span))
 }
 
 #[cfg(test)]
@@ -657,6 +653,19 @@ mod tests {
         let (ops, _) = plan(&mut extents);
         assert_eq!(spans(&ops)[0], entry(7));
         assert_eq!(ops.len(), 27);
+    }
+
+    #[test]
+    fn body_is_found_in_any_extent_until_its_segment_is_deleted() {
+        let mut extents = Extents::new(1 << 20);
+        extents.insert(at(0), vec![1; 100].into());
+        extents.insert(at(200), vec![2; 100].into());
+        for (offset, byte) in [(0, Some(1)), (99, Some(1)), (100, None), (200, Some(2))] {
+            assert_eq!(extents.peek(at(offset), 1).map(|it| it[0]), byte);
+            assert_eq!(extents.get(at(offset), 1).map(|it| it[0]), byte);
+        }
+        extents.forget(SegmentId(1));
+        assert_eq!(extents.peek(at(200), 1), None);
     }
 
     #[test]
