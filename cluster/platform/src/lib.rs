@@ -35,6 +35,16 @@ pub fn free_disk_bytes(file: impl AsFd) -> io::Result<u64> {
     Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
 }
 
+/// Reads from a file into the spare capacity of `buffer`, which therefore needs no zeroing. Returns
+/// the number of bytes that were appended.
+///
+/// # Errors
+/// If the read fails.
+pub fn read_into_spare(file: impl AsFd, buffer: &mut Vec<u8>, offset: u64) -> io::Result<usize> {
+    let spare = rustix::buffer::spare_capacity(buffer);
+    Ok(rustix::io::pread(file, spare, offset)?)
+}
+
 /// The number of file descriptors that this process may open.
 #[must_use]
 pub fn descriptor_limit() -> u64 {

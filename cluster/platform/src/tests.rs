@@ -76,3 +76,15 @@ fn ignored_signals_are_recognised() {
     assert!(crate::ignores_signal(libc::SIGPIPE));
     assert!(!crate::ignores_signal(libc::SIGSEGV));
 }
+
+#[test]
+fn read_appends_up_to_the_capacity_or_the_end_of_the_file() {
+    let path = std::env::temp_dir().join(format!("warren-read-{}", std::process::id()));
+    fs::write(&path, b"abcdef").unwrap();
+    let file = File::open(&path).unwrap();
+    fs::remove_file(path).unwrap();
+    let mut buffer = Vec::with_capacity(5);
+    let counts = [4, 6, 0].map(|at| crate::read_into_spare(&file, &mut buffer, at).unwrap());
+    assert_eq!(counts, [2, 0, 3]);
+    assert_eq!(buffer, b"efabc");
+}

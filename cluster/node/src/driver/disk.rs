@@ -253,16 +253,15 @@ impl Files {
 
     fn read_up_to(&self, name: FileName, offset: u64, len: usize) -> io::Result<Bytes> {
         let file = self.file(name)?;
-        let mut bytes = vec![0; len];
-        let mut filled = 0;
-        while filled < len {
-            let rest = &mut bytes[filled..];
-            match retry_temporary(name, || file.read_at(rest, offset + filled as u64))? {
-                0 => break,
-                more => filled += more,
+        let mut bytes = Vec::with_capacity(len);
+        while bytes.len() < len {
+            let at = offset + bytes.len() as u64;
+            let read = || warren_platform::read_into_spare(&*file, &mut bytes, at);
+            if retry_temporary(name, read)? == 0 {
+                break;
             }
         }
-        bytes.truncate(filled);
+        bytes.truncate(len);
         Ok(bytes.into())
     }
 
