@@ -3,6 +3,8 @@
 //! Inputs are not replicated. If the result must be durable (a settle, a requeue or a close), the
 //! leader proposes a command.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use warren_cluster_core::ids::NodeId;
 use warren_cluster_core::rows::Version;
@@ -243,7 +245,8 @@ pub enum Input {
         queue: QueueId,
         message: MessageId,
         head: Bytes,
-        to: Vec<(Target, Vec<QueueId>)>,
+        /// Messages that die together share their targets.
+        to: Arc<[(Target, Vec<QueueId>)]>,
         /// Copies that are left out because of a cycle or, for a held message, a deleted queue.
         dropped: u32,
     },

@@ -43,7 +43,7 @@ struct Death {
 #[derive(Clone, Debug)]
 struct Route {
     head: Bytes,
-    to: Vec<(Target, Vec<QueueId>)>,
+    to: Arc<[(Target, Vec<QueueId>)]>,
     dropped: u32,
 }
 
@@ -84,7 +84,7 @@ impl Router {
         let (head, to) = find(topology, dead, &mut notes).unwrap_or_default();
         let route = Route {
             head,
-            to: targets(topology, dead.queue, to, death.chunk_queues),
+            to: targets(topology, dead.queue, to, death.chunk_queues).into(),
             dropped: notes.dropped,
         };
         if notes.is_repeatable

@@ -100,11 +100,11 @@ fn sent(route: Input, dead: &DeadMessage) -> Vec<(Vec<QueueId>, Vec<u8>)> {
         unreachable!("the definitions are there");
     };
     let letters: Vec<OutgoingDeadLetter> = to
-        .into_iter()
+        .iter()
         .zip(1..)
         .map(|((_, queues), number)| OutgoingDeadLetter {
             number,
-            queues: queues.into(),
+            queues: queues.as_slice().into(),
             head: head.clone(),
             message: dead.message.clone(),
         })

@@ -157,7 +157,7 @@ fn dead_message_stays_in_the_snapshot_with_its_reason_after_it_is_forwarded() {
         queue: queue_of(0),
         message: MessageId(1),
         head: bytes::Bytes::new(),
-        to: Vec::new(),
+        to: [].into(),
         dropped: 0,
     });
     rig.commit();

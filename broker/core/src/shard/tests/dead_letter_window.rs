@@ -43,7 +43,7 @@ fn dead_letter(rig: &mut Rig, body_bytes: usize, to: Route) -> Vec<Sent> {
         queue: dead.queue,
         message: dead.id,
         head: Bytes::new(),
-        to,
+        to: to.into(),
         dropped: 0,
     });
     sent(rig)

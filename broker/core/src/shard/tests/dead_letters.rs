@@ -88,7 +88,7 @@ fn dead_message_keeps_the_target_that_applied_when_it_expired() {
             queue,
             message: MessageId(id),
             head: Bytes::new(),
-            to: Vec::new(),
+            to: [].into(),
         });
     }
     rig.commit();
@@ -111,9 +111,10 @@ fn pass(rig: &mut Rig, millis: u64, untaken: Option<QueueId>) -> (usize, usize) 
                         queue: dead.queue,
                         message: dead.id,
                         head: Bytes::new(),
-                        to: Vec::from_iter(
-                            is_taken.then(|| (ShardId(2).into(), vec![queue_of(9)])),
-                        ),
+                        to: is_taken
+                            .then(|| (ShardId(2).into(), vec![queue_of(9)]))
+                            .into_iter()
+                            .collect(),
                     });
                 }
                 Effect::DeadLetters { batch, letters, .. } => {
@@ -210,7 +211,7 @@ fn corrupt_dead_letter_waits_for_a_repair_for_a_limited_time() {
                 queue,
                 message,
                 head: Bytes::new(),
-                to: vec![(ShardId(2).into(), vec![queue_of(1)])],
+                to: [(ShardId(2).into(), vec![queue_of(1)])].into(),
             });
         }
         rig.commit();
@@ -278,7 +279,7 @@ fn internal_and_deleted_queues_do_not_wait_behind_dead_letters() {
                 queue,
                 message,
                 head: Bytes::new(),
-                to: Vec::new(),
+                to: [].into(),
                 dropped: 0,
             });
         }
@@ -310,7 +311,7 @@ fn routed(rig: &mut Rig, queue: QueueId, deaths: usize) -> usize {
                 queue,
                 message,
                 head: vec![0; 956].into(),
-                to: vec![(ShardId(2).into(), vec![queue_of(9)])],
+                to: [(ShardId(2).into(), vec![queue_of(9)])].into(),
             });
         }
         rig.pass(1);

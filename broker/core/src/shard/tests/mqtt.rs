@@ -188,7 +188,7 @@ impl Stores {
                     queue: dead.queue,
                     message: dead.id,
                     head: Bytes::new(),
-                    to: Vec::new(),
+                    to: [].into(),
                     dropped: 0,
                 });
             }
