@@ -71,7 +71,7 @@ pub(super) struct Traffic {
     #[arg(long, value_name = "LEVEL", value_parser = qos)]
     pub(super) qos: Option<QoS>,
     /// Keep at most this many messages published and not yet received, in total. Producers top
-    /// the queues up every millisecond.
+    /// the queues up every millisecond, or every 0.2 ms times their number if that is longer.
     #[arg(long, value_name = "N", value_parser = at_least_one())]
     pub(super) max_queued: Option<u32>,
     /// Acknowledgement mode: auto (no acks), each, or multiple:N (one ack per N messages).

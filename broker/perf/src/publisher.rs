@@ -36,6 +36,8 @@ const CLOSE_LIMIT: Duration = Duration::from_secs(5);
 /// The time between two updates of the quota under `--max-queued`. Waking a producer for every
 /// received message would make the load generator the bottleneck.
 const TOP_UP_NS: u64 = 1_000_000;
+/// Many producers top up less often, so that together they wake only once in this time.
+const TOP_UP_NS_PER_PRODUCER: u64 = 200_000;
 
 /// A producer's final record of its sent messages, by stream.
 pub(super) type Ended = Vec<(u32, Sent)>;
@@ -291,7 +293,8 @@ impl Publisher {
             let totals = Totals::of(self.context.gauges());
             let quota = plan.quota(self.id, totals.fresh, totals.nacked);
             self.quota = quota.unwrap_or(u64::MAX);
-            self.top_up_ns = now + TOP_UP_NS;
+            self.top_up_ns =
+                now + TOP_UP_NS.max(TOP_UP_NS_PER_PRODUCER * u64::from(plan.producers));
         }
     }
 

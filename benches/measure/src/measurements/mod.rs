@@ -95,7 +95,7 @@ impl Measurement {
             Self::Logins => logins::run(&warren()?, rounds(5)),
             Self::Management => management::run(&warren()?, rounds(3)),
             Self::Nodes => nodes::run(&warren()?, rounds(5)),
-            Self::Protocols(options) => protocols::run(&warren()?, rounds(3), options),
+            Self::Protocols(options) => protocols::run(&warren()?, rounds(5), options),
             Self::Queues(options) => queues::run(&warren()?, rounds(1), options),
             Self::Restart => restart::run(&warren()?, rounds(5)),
             Self::ScaleOut(options) => scale_out::run(&warren()?, rounds(3), options),

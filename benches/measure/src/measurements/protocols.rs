@@ -2,6 +2,7 @@
 //!
 //! Invariants:
 //! - Each load gets a new broker, so that its memory growth is not hidden by an earlier load.
+//!   The rounds of a rate share their brokers. The other loads run once.
 //! - A load that loses a message has no figure.
 
 use std::fs;
@@ -25,9 +26,12 @@ const DURABILITY: &str = "Warren and RabbitMQ's quorum queues sync a persistent 
 
 #[derive(clap::Args)]
 pub(crate) struct Options {
-    /// Run only the loads whose name contains this text
+    /// Run only the loads whose name contains this text. The flag may be repeated
     #[arg(long, value_name = "TEXT")]
-    only: Option<String>,
+    only: Vec<String>,
+    /// Run only these brokers
+    #[arg(long, value_name = "LIST", value_delimiter = ',')]
+    brokers: Vec<Product>,
     /// How long each rate is measured
     #[arg(long, value_name = "N", default_value_t = 10)]
     seconds: u64,
@@ -43,10 +47,12 @@ pub(crate) struct Options {
 }
 
 /// The columns of the table, in their order.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum Product {
     Warren,
+    #[value(name = "rabbitmq")]
     RabbitMq,
+    #[value(name = "rabbitmq-quorum")]
     RabbitMqQuorum,
     Mosquitto,
     Baseline,
@@ -82,6 +88,7 @@ struct Load {
     /// The arguments of `warren perf`.
     arguments: String,
     others: &'static [Product],
+    rounds: usize,
     figures: Vec<Figure>,
 }
 
@@ -97,6 +104,7 @@ impl Load {
             scheme,
             arguments,
             others,
+            rounds: 1,
             figures: Vec::new(),
         }
     }
@@ -112,22 +120,25 @@ impl Load {
     }
 }
 
-fn rate_loads(seconds: u64) -> Vec<Load> {
-    // Without `--max-queued`, a broker could drop messages at QoS 0 instead of delivering them.
-    let common =
-        format!("--size 64 --check --max-queued 20000 --patience 30 --warmup 2 --time {seconds}");
+fn rate_loads(seconds: u64, rounds: usize) -> Vec<Load> {
+    let warmup = seconds as f64 / 4.0;
+    let common = format!("--size 64 --check --patience 30 --warmup {warmup} --time {seconds}");
     let rate = |scheme: &'static str,
                 name: &str,
                 flags: &str,
                 others: &'static [Product],
                 target: Target| {
         let load = Load::new(scheme, name, format!("{flags} {common}"), others);
-        load.figure("deliveries/s", "/receive_rate", target)
+        Load { rounds, ..load }.figure("deliveries/s", "/receive_rate", target)
     };
-    let sessions = "throughput --producers 10 --consumers 10 --queues 10 --durable --confirm 500";
+    // Without `--max-queued`, a broker could drop or store messages instead of delivering them.
+    let single = "throughput --max-queued 20000";
+    let sessions = "throughput --max-queued 10000 --producers 10 --consumers 10 --queues 10 \
+                    --durable --confirm 500";
     let exactly_once = format!("{sessions} --qos 2");
     let queues = format!("{sessions} --persistent --prefetch 500 --ack multiple:100");
-    let (fan_in, fan_out) = ("throughput --producers 100", "fanout --queues 100");
+    let fan_in = "throughput --max-queued 50000 --producers 100";
+    let fan_out = "fanout --max-queued 500 --queues 100";
     let (fivefold, twofold) = (Target::Times(5.0, RabbitMq), Target::Times(2.0, Mosquitto));
     let no_slower = Target::Times(1.0, Baseline);
     let all: &'static [Product] = &[RabbitMq, RabbitMqQuorum, Mosquitto];
@@ -143,7 +154,7 @@ fn rate_loads(seconds: u64) -> Vec<Load> {
         ),
         rate("mqtt", "QoS 0, fan-in of 100", fan_in, both, twofold),
         rate("mqtt", "QoS 0, fan-out to 100", fan_out, both, twofold),
-        rate("stomp", "transient", "throughput", &[RabbitMq], fivefold),
+        rate("stomp", "transient", single, &[RabbitMq], fivefold),
         rate(
             "stomp",
             "durable",
@@ -151,7 +162,7 @@ fn rate_loads(seconds: u64) -> Vec<Load> {
             &[RabbitMq, RabbitMqQuorum],
             fivefold,
         ),
-        rate("amqp", "transient", "throughput", &[Baseline], no_slower),
+        rate("amqp", "transient", single, &[Baseline], no_slower),
         rate("amqp", "durable", &queues, &[Baseline], no_slower),
     ]
 }
@@ -204,27 +215,16 @@ fn capacity_loads(devices: u64, stored: u64) -> Vec<Load> {
 /// # Errors
 /// If a load fails on Warren. The failures of other brokers are only listed.
 pub(super) fn run(binary: &Path, rounds: usize, options: &Options) -> Result<()> {
-    let mut loads = rate_loads(options.seconds);
+    let mut loads = rate_loads(options.seconds, rounds);
     loads.extend(capacity_loads(options.devices, options.stored));
-    let only = options.only.as_deref().unwrap_or_default();
-    loads.retain(|it| it.name.contains(only));
-    ensure!(!loads.is_empty(), "no load's name contains `{only}`");
+    let only = &options.only;
+    loads.retain(|load| only.is_empty() || only.iter().any(|it| load.name.contains(it)));
+    ensure!(!loads.is_empty(), "no load's name contains one of {only:?}");
     let (mut gaps, mut has_failed) = (String::new(), false);
-    for round in 1..=rounds {
-        for load in &mut loads {
-            let others = load.others;
-            for product in std::iter::once(Warren).chain(others.iter().copied()) {
-                let label = format!(
-                    "round {round}, {}, {}",
-                    load.name, PRODUCT_NAMES[product as usize]
-                );
-                println!("\n# {label}");
-                if let Err(error) = measure(binary, options, load, product) {
-                    println!("# {error:#}");
-                    gaps += &format!("- No figure for {label}: {error:#}\n");
-                    has_failed |= product == Warren;
-                }
-            }
+    for load in &mut loads {
+        for (product, failure) in compare(binary, options, load) {
+            gaps += &format!("- No figure for {failure}\n");
+            has_failed |= product == Warren;
         }
     }
     let mut rows = Vec::new();
@@ -240,9 +240,37 @@ pub(super) fn run(binary: &Path, rounds: usize, options: &Options) -> Result<()>
     head.extend(PRODUCT_NAMES);
     head.push("target");
     let table = markdown(&head, &rows);
-    println!("\nMedians of {rounds} rounds (least..most). {DURABILITY}\n\n{table}\n{gaps}");
+    println!("\nDeliveries are medians of {rounds} rounds (least..most). {DURABILITY}");
+    println!("\n{table}\n{gaps}");
     ensure!(!has_failed, "a load has failed on Warren");
     Ok(())
+}
+
+/// Runs all rounds of a load with the brokers alternating, and returns the failures.
+fn compare(binary: &Path, options: &Options, load: &mut Load) -> Vec<(Product, String)> {
+    let mut products = [[Warren].as_slice(), load.others].concat();
+    products.retain(|it| options.brokers.is_empty() || options.brokers.contains(it));
+    let mut running: [Option<Broker>; 5] = Default::default();
+    let mut failures = Vec::new();
+    for round in 1..=load.rounds {
+        for &product in &products {
+            let at = product as usize;
+            let label = format!("round {round}, {}, {}", load.name, PRODUCT_NAMES[at]);
+            println!("\n# {label}");
+            let broker = match running[at].take() {
+                Some(broker) => Ok(broker),
+                None => start(binary, options, load.scheme, product),
+            };
+            match broker.and_then(|it| measure(binary, &it, load, product).map(|()| it)) {
+                Ok(broker) => running[at] = (round < load.rounds).then_some(broker),
+                Err(error) => {
+                    println!("# {error:#}");
+                    failures.push((product, format!("{label}: {error:#}")));
+                }
+            }
+        }
+    }
+    failures
 }
 
 fn verdict(target: Target, values: &[Series; 5]) -> String {
@@ -264,11 +292,12 @@ fn verdict(target: Target, values: &[Series; 5]) -> String {
     }
 }
 
-fn measure(binary: &Path, options: &Options, load: &mut Load, product: Product) -> Result<()> {
-    let (scheme, port, files) = (load.scheme, free_port()?, TempDir::new("protocols")?);
-    let broker = match product {
+/// Starts a broker whose URI has this scheme.
+fn start(binary: &Path, options: &Options, scheme: &str, product: Product) -> Result<Broker> {
+    let port = free_port()?;
+    let mut broker = match product {
         Warren if scheme == "amqp" => Broker::warren(binary, &[])?,
-        Warren => start_warren(binary, scheme, port, &files)?,
+        Warren => start_warren(binary, scheme, port)?,
         RabbitMq | RabbitMqQuorum => start_rabbitmq(scheme, port, product == RabbitMqQuorum)?,
         Mosquitto => start_mosquitto(scheme, port)?,
         Baseline => Broker::warren(
@@ -279,10 +308,14 @@ fn measure(binary: &Path, options: &Options, load: &mut Load, product: Product) 
             &[],
         )?,
     };
-    let uri = match scheme {
-        "amqp" => broker.uri.clone(),
-        _ => format!("{scheme}://127.0.0.1:{port}"),
-    };
+    if scheme != "amqp" {
+        broker.uri = format!("{scheme}://127.0.0.1:{port}");
+    }
+    Ok(broker)
+}
+
+fn measure(binary: &Path, broker: &Broker, load: &mut Load, product: Product) -> Result<()> {
+    let (scheme, uri) = (load.scheme, &broker.uri);
     let flags = format!(
         "{} --json --uri {uri} --pid {}",
         load.arguments, broker.pids[0]
@@ -295,17 +328,19 @@ fn measure(binary: &Path, options: &Options, load: &mut Load, product: Product) 
     let summary: Value =
         serde_json::from_slice(&output.stdout).context("the load did not start")?;
     ensure!(output.status.success(), "the load has failed: {summary}");
+    println!("# {summary}");
     for figure in &mut load.figures {
         figure.values[product as usize].record(figure.unit, field(&summary, figure.pointer)?);
     }
     Ok(())
 }
 
-fn start_warren(binary: &Path, scheme: &str, port: u16, files: &TempDir) -> Result<Broker> {
+fn start_warren(binary: &Path, scheme: &str, port: u16) -> Result<Broker> {
     let (protocol, key) = match scheme.strip_suffix("+ws") {
         Some(base) => (format!("web-{base}"), format!("web_{base}.tcp.listener")),
         None => (scheme.to_owned(), format!("{scheme}.listeners.tcp.default")),
     };
+    let files = TempDir::new("protocols")?;
     let path = files.0.join("warren.toml");
     fs::write(
         &path,
