@@ -236,7 +236,7 @@ impl AccessCache {
                         Access::Read => &topic.row.read,
                         _ => &topic.row.write,
                     };
-                    let pattern = Pattern::new(&self.expand(text));
+                    let pattern = Pattern::of_topics(&self.expand(text));
                     if self.topics.len() == TOPICS_MAX {
                         self.topics.remove(0);
                     }

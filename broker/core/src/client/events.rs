@@ -180,7 +180,8 @@ fn batch_done(
         Outcome::Refused => true,
     };
     let reported = is_refused.then(|| client.endpoint.batch_refused(number, cx));
-    for run in client.endpoint.publisher.done(number) {
+    let is_refused = is_refused && !session.defers_refusal(number, cx);
+    for run in session.client_mut().endpoint.publisher.done(number) {
         session.published(&run, is_refused);
     }
     if let Some(Err(error)) = reported {

@@ -73,6 +73,11 @@ pub(crate) trait Handler: Send + Sized + 'static {
         cx: &mut StepContext<'_, '_>,
     );
 
+    /// Whether the protocol takes a refused batch as stored, and holds its confirms back itself.
+    fn defers_refusal(&mut self, _batch: u64, _cx: &StepContext<'_, '_>) -> bool {
+        false
+    }
+
     /// Passes the outcome of a batch to the confirm tracker of the run's channel.
     fn published(&mut self, run: &ConfirmRun, is_refused: bool);
 

@@ -21,8 +21,8 @@ const PIGGYBACK: u64 = 6;
 /// The heartbeat timers of one connection. They are off until [`Heartbeat::start`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Heartbeat {
-    interval_ms: u64,
-    silence_max_ms: u64,
+    interval_ms: u32,
+    silence_max_ms: u32,
     sent: Instant,
     received: Instant,
 }
@@ -49,18 +49,22 @@ impl Heartbeat {
     /// Starts the timers with the interval that the server has promised, and the time for which the
     /// client may be silent. 0 leaves a timer off.
     pub(crate) fn start(&mut self, interval_ms: u64, silence_max_ms: u64, now: Instant) {
-        let longest = u64::from(u32::MAX);
+        let limited = |millis: u64| u32::try_from(millis).unwrap_or(u32::MAX);
         self.interval_ms = match interval_ms {
             0 => 0,
-            millis => millis.clamp(INTERVAL_MILLIS_MIN, longest),
+            millis => limited(millis.max(INTERVAL_MILLIS_MIN)),
         };
-        self.silence_max_ms = silence_max_ms.min(longest);
+        self.silence_max_ms = limited(silence_max_ms);
         self.sent = now;
         self.received = now;
     }
 
     pub(crate) fn seconds(&self) -> u64 {
-        self.interval_ms / 1000
+        u64::from(self.interval_ms) / 1000
+    }
+
+    pub(crate) fn silence_max_ms(&self) -> u64 {
+        self.silence_max_ms.into()
     }
 
     pub(crate) fn sent(&mut self, now: Instant) {
@@ -91,7 +95,8 @@ impl Heartbeat {
     }
 
     fn silent_for(&self, sixteenths: u64) -> Instant {
-        self.sent.plus_millis(self.interval_ms * sixteenths / 16)
+        self.sent
+            .plus_millis(u64::from(self.interval_ms) * sixteenths / 16)
     }
 
     fn send_at(&self) -> Option<Instant> {
@@ -100,7 +105,7 @@ impl Heartbeat {
     }
 
     fn dead_at(&self) -> Option<Instant> {
-        (self.silence_max_ms != 0).then(|| self.received.plus_millis(self.silence_max_ms))
+        (self.silence_max_ms != 0).then(|| self.received.plus_millis(self.silence_max_ms()))
     }
 }
 

@@ -5,6 +5,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use warren_cluster_core::rows::Precondition;
+
 use super::Client;
 use crate::dispatch::work::Item;
 use crate::endpoint::context::StepContext;
@@ -30,7 +32,7 @@ impl<P> Client<P> {
     ) -> Started {
         let principal = &self.endpoint.principal;
         let user = (!principal.exemptions.is_operator).then(|| Arc::clone(&principal.user));
-        self.start_as(user, operation, channel, cx)
+        self.start_as(user, (operation, None), channel, cx)
     }
 
     /// Starts an operation whose permissions the caller has checked with [`Client::check`].
@@ -40,7 +42,18 @@ impl<P> Client<P> {
         channel: u16,
         cx: &mut StepContext<'_, '_>,
     ) -> Started {
-        self.start_as(None, operation, channel, cx)
+        self.start_guarded(operation, None, channel, cx)
+    }
+
+    /// Like [`Self::start_unchecked`], but the operation fails if `guard` no longer holds.
+    pub(crate) fn start_guarded(
+        &mut self,
+        operation: Operation,
+        guard: Option<Precondition>,
+        channel: u16,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Started {
+        self.start_as(None, (operation, guard), channel, cx)
     }
 
     /// Records in the audit log that [`Client::check`] has denied an operation.
@@ -62,7 +75,7 @@ impl<P> Client<P> {
     fn start_as(
         &mut self,
         user: Option<Arc<str>>,
-        operation: Operation,
+        (operation, guard): (Operation, Option<Precondition>),
         channel: u16,
         cx: &mut StepContext<'_, '_>,
     ) -> Started {
@@ -77,7 +90,7 @@ impl<P> Client<P> {
         let token = self.endpoint.token(channel);
         self.endpoint.settles.flush(cx.work);
         let context = self.operation_context(cx);
-        let progress = Control::start(operation, &actor, &context, token, cx.work);
+        let progress = Control::start_guarded((operation, guard), &actor, &context, token, cx.work);
         let result = self.keep_if_waiting(token, progress);
         result.map_or(Started::Waiting(token), Started::Done)
     }

@@ -84,7 +84,7 @@ pub struct MqttLimits {
     /// The `max-length` of a persistent session's or a shared subscription's queue, unless a policy
     /// or an argument sets one.
     pub queued_messages: u64,
-    /// The maximum number of retained messages per vhost, and the maximum size of their payloads.
+    /// The maximum number of retained messages per vhost, and their maximum total size.
     pub retained_messages: u64,
     pub retained_bytes: u64,
 }

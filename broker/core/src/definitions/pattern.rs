@@ -52,6 +52,8 @@ struct Compiled {
 #[derive(Debug)]
 enum Expression {
     Plain(Regex),
+    /// The bytes with which a name starts.
+    Prefix(Box<[u8]>),
     Backtracking(Box<fancy_regex::Regex>),
 }
 
@@ -99,6 +101,19 @@ impl Pattern {
             is_compact: true,
             ..Self::new(if source.is_empty() { ANYTHING } else { source })
         }
+    }
+
+    /// A topic permission after its variables were replaced. Each connection may have its own, so
+    /// the usual form, a literal prefix, needs no automaton.
+    pub(crate) fn of_topics(source: &str) -> Self {
+        let mut pattern = Self::new(source);
+        if let Some(prefix) = literal_prefix(source) {
+            pattern.compiled = OnceLock::from(Some(Compiled {
+                expression: Expression::Prefix(prefix),
+                is_unicode: false,
+            }));
+        }
+        pattern
     }
 
     /// Checks a new pattern without compiling it.
@@ -154,6 +169,7 @@ impl Pattern {
     pub fn matches(&self, name: &[u8]) -> bool {
         self.quick(name)
             .unwrap_or_else(|| match self.compiled().map(|it| &it.expression) {
+                Some(Expression::Prefix(prefix)) => name.starts_with(prefix),
                 Some(Expression::Plain(regex)) => regex.is_match(name),
                 Some(Expression::Backtracking(regex)) => regex.is_match(name).unwrap_or(false),
                 None => false,
@@ -236,6 +252,22 @@ impl Pattern {
             .build();
         regex.ok().map(Box::new).map(Expression::Backtracking)
     }
+}
+
+/// The text of a pattern that has the form `^TEXT` or `^TEXT.*`.
+fn literal_prefix(source: &str) -> Option<Box<[u8]>> {
+    let text = source.strip_suffix(ANYTHING).unwrap_or(source);
+    let (mut letters, mut prefix) = (text.strip_prefix('^')?.chars(), String::new());
+    while let Some(letter) = letters.next() {
+        prefix.push(match letter {
+            '\\' => letters
+                .next()
+                .filter(|it| regex_syntax::is_meta_character(*it))?,
+            _ if letter != '-' && regex_syntax::is_meta_character(letter) => return None,
+            _ => letter,
+        });
+    }
+    Some(prefix.into_bytes().into())
 }
 
 /// Computes outside of the cell's lock, so that a publisher never waits for a low-priority thread.

@@ -43,6 +43,7 @@ const SINGLE_ACTIVE_CONSUMER: u8 = 2;
 const DELAYS: u8 = 4;
 const HOLDS: u8 = 8;
 const REMEMBERS: u8 = 16;
+const EXPIRES_WITH_SESSION: u8 = 32;
 
 /// The behaviour of a full queue (`x-overflow`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -117,6 +118,8 @@ pub struct QueueOptions {
     pub message_ttl: Option<u64>,
     /// The queue is deleted after it has been unused for this many milliseconds.
     pub expires: Option<u64>,
+    /// `expires` applies only until the queue belongs to an MQTT session.
+    pub expires_with_session: bool,
     /// The maximum number of ready messages.
     pub max_length: Option<u64>,
     /// The maximum total size of the bodies of ready messages.
@@ -148,7 +151,8 @@ impl QueueOptions {
             + u8::from(self.single_active_consumer) * SINGLE_ACTIVE_CONSUMER
             + u8::from(self.delays) * DELAYS
             + u8::from(self.holds) * HOLDS
-            + u8::from(self.remembers) * REMEMBERS;
+            + u8::from(self.remembers) * REMEMBERS
+            + u8::from(self.expires_with_session) * EXPIRES_WITH_SESSION;
         put(&mut out, KIND, (kind != 0).then_some(&[kind]));
         let word = |number: Option<u64>| number.map(u64::to_le_bytes);
         put(&mut out, MESSAGE_TTL, word(self.message_ttl).as_ref());
@@ -218,6 +222,7 @@ impl QueueOptions {
                     options.delays = kind & DELAYS != 0;
                     options.holds = kind & HOLDS != 0;
                     options.remembers = kind & REMEMBERS != 0;
+                    options.expires_with_session = kind & EXPIRES_WITH_SESSION != 0;
                 }
                 MESSAGE_TTL => options.message_ttl = Some(number(value)?),
                 EXPIRES => options.expires = Some(number(value)?),
@@ -341,6 +346,7 @@ mod tests {
                 max_age: Some(7),
                 max_bytes: None,
             }),
+            expires_with_session: true,
             mqtt_store: Some(StoreOptions::Retained {
                 messages: 1,
                 bytes: 2,

@@ -107,7 +107,7 @@ fn targets(
 }
 
 /// The properties with other headers. A hidden `BCC` header stays hidden.
-fn with_headers(properties: Properties<'_>, headers: &FieldTable) -> Vec<u8> {
+pub(super) fn with_headers(properties: Properties<'_>, headers: &FieldTable) -> Vec<u8> {
     let edited = properties.edit().headers_from(headers).finish();
     message::hiding_bcc(edited, message::hides_bcc(properties.as_bytes()))
 }
@@ -134,7 +134,10 @@ fn find(topology: &Topology, dead: &DeadMessage, notes: &mut Notes) -> Option<Fo
     }
     let parts = MessageParts::decode(&dead.message)?;
     if let Some(store) = queue.mqtt_store() {
-        return find_published(topology, (vhost, store), dead, &parts);
+        let found = find_published(topology, (vhost, store), dead, &parts);
+        let is_kept = MqttPart::decode(parts.native).is_some_and(|it| it.retain);
+        notes.dropped = u32::from(!is_kept && found.as_ref().is_none_or(|it| it.1.is_empty()));
+        return found;
     }
     let is_first = first_death::only_appends(&parts);
     // The first target that has a route applies. A newer one may follow the original one.
@@ -281,10 +284,10 @@ fn find_published(
     parts: &MessageParts<'_>,
 ) -> Option<Found> {
     let published = Properties::from_raw(parts.properties);
-    let mut properties = parts.properties.to_vec();
+    let mut properties = super::wills::authorize(topology, vhost, parts)?;
     // The message becomes a dead letter, so a client's `x-death` header would be trusted later.
     if message::was_dead_lettered(&dead.message) {
-        let mut headers = headers(published);
+        let mut headers = headers(Properties::from_raw(&properties));
         while headers.remove(DEATHS).is_some() {}
         properties = with_headers(published, &headers);
     }
@@ -534,7 +537,7 @@ pub fn copies(topology: &Topology, from: QueueId, to: &Recipient, messages: &[By
     batches.into_iter().collect()
 }
 
-fn headers(properties: Properties<'_>) -> FieldTable {
+pub(super) fn headers(properties: Properties<'_>) -> FieldTable {
     let headers = properties.headers();
     let headers = headers.and_then(|headers| headers.to_field_table().ok());
     headers.unwrap_or_default()

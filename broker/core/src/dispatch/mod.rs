@@ -9,4 +9,5 @@ pub mod publish_quotas;
 pub mod reconcile;
 pub mod reply_address;
 pub mod settle;
+pub mod wills;
 pub mod work;

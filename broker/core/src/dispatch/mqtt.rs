@@ -87,8 +87,8 @@ impl SessionStore {
             && (queue.row.shard != self.sessions.shard || queue.row.kind == QueueKind::Stream)
         {
             return Err(Exception::precondition(format!(
-                "{} cannot hold an MQTT session, because it is a stream, is not durable, or was \
-                 declared before Warren 0.4.0; move its messages to another queue and delete it",
+                "{} cannot hold an MQTT session, because it is a stream or is not durable; \
+                 move its messages to another queue and delete it",
                 resource("queue", &queue.name, vhost.name())
             )));
         }

@@ -19,7 +19,7 @@ use crate::shard::mqtt::PacketStep;
 /// The pause between two queries about the interrupted deliveries.
 const CHECK_MILLIS: u64 = 1000;
 
-/// The uncommitted steps of QoS 2. Each packet identifier has at most three of them.
+/// The uncommitted steps of the session. Each packet identifier has at most three of them.
 #[derive(Default)]
 pub(super) struct StepLog {
     unsent: Vec<PacketStep>,
@@ -201,19 +201,19 @@ impl MqttSession {
         self.schedule_interrupted_check(now);
     }
 
-    /// Sends the new steps to the store, as one command.
+    /// Sends the new steps to the store as one command, and returns its token.
     #[inline]
-    pub(super) fn submit_steps(&mut self, cx: &mut StepContext<'_, '_>) {
-        if !self.steps.unsent.is_empty() {
-            // A rejection must reach the queue before a step removes its message.
-            self.client.endpoint.settles.flush(cx.work);
-            let (steps, token) = (
-                std::mem::take(&mut self.steps.unsent),
-                self.client.endpoint.token(CHANNEL),
-            );
-            self.store().update(steps.clone(), token, cx.work);
-            self.steps.sent.push_back((token, steps));
+    pub(super) fn submit_steps(&mut self, cx: &mut StepContext<'_, '_>) -> Option<Token> {
+        if self.steps.unsent.is_empty() {
+            return None;
         }
+        // A rejection must reach the queue before a step removes its message.
+        self.client.endpoint.settles.flush(cx.work);
+        let steps = std::mem::take(&mut self.steps.unsent);
+        let token = self.client.endpoint.token(CHANNEL);
+        self.store().update(steps.clone(), token, cx.work);
+        self.steps.sent.push_back((token, steps));
+        Some(token)
     }
 
     /// Takes the store's response, if it belongs to steps. All earlier steps are committed too.
@@ -255,7 +255,10 @@ impl MqttSession {
                     self.release_delivery(id, cx);
                 }
             }
-            PacketStep::Completed(_) => {}
+            PacketStep::Completed(_)
+            | PacketStep::Rebinding(_)
+            | PacketStep::Unsent(_)
+            | PacketStep::SentUpTo(..) => {}
         }
     }
 }

@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use warren_cluster_core::broken;
+use warren_cluster_core::ids::Instant;
 use warren_protocol::mqtt::{Ack, Packet, Publish, QoS, Reason};
 
 use super::failure::Failure;
@@ -23,6 +24,9 @@ const PENDING_MAX: usize = 16_384;
 /// The number of plain publishes that may follow a retained one through its store. That is faster
 /// than waiting for a change of the route, if the client alternates between both kinds.
 const FOLLOWERS_MAX: u8 = 64;
+/// The connection closes if a store pauses its reading for longer, because its keep-alive timer is
+/// suspended.
+const FLUSH_MILLIS: u64 = 60_000;
 
 /// The way of a message to its queues.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -51,6 +55,7 @@ struct Flush {
     token: Token,
     publishes: usize,
     is_last: bool,
+    deadline: Instant,
 }
 
 /// The publishes that are not acknowledged or released yet.
@@ -64,6 +69,9 @@ pub(super) struct Unconfirmed {
     flush: Option<Flush>,
     /// The next packet waits until all publishes are finished.
     is_draining: bool,
+    /// A publish has missed the clean sessions of an unreachable node. Acknowledgements wait until
+    /// that node is fenced, because a refusal would disconnect every publisher of the topic.
+    pub(super) awaits_fence: bool,
     /// The identifiers of QoS 2 that await PUBREL (false) or the commit of their release (true).
     pub(super) unreleased: BTreeMap<u16, bool>,
 }
@@ -72,6 +80,16 @@ impl Unconfirmed {
     #[inline]
     pub(super) fn pauses_reading(&self) -> bool {
         self.is_draining || self.pending.len() >= PENDING_MAX
+    }
+
+    #[inline]
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        Some(
+            self.flush
+                .as_ref()
+                .filter(|_| self.pauses_reading())?
+                .deadline,
+        )
     }
 
     /// Whether a store is still forwarding publishes. Reading then pauses until it has finished.
@@ -150,8 +168,10 @@ impl MqttSession {
             }
         }
         let confirmed = state.confirmed;
+        state.awaits_fence &= self.client.endpoint.has_missed();
         match state.route {
             _ if confirmed == 0 || state.flush.is_some() || self.client.is_released() => {}
+            Route::Direct if state.awaits_fence => {}
             Route::Direct => self.acknowledge(confirmed)?,
             Route::Retained => self.flush(Path::Retained, confirmed, cx),
             Route::Once | Route::OnceRetained => self.flush(Path::Session, confirmed, cx),
@@ -162,6 +182,14 @@ impl MqttSession {
         Ok(())
     }
 
+    pub(super) fn poll_confirms(&mut self, cx: &mut StepContext<'_, '_>) -> Result<(), Failure> {
+        if self.unconfirmed.deadline().is_some_and(|at| at <= cx.now) {
+            let text = "an earlier publish or will is waiting for a full or unreachable queue";
+            return Err(Failure::new(Reason::QUOTA_EXCEEDED, text));
+        }
+        self.take_confirms(cx)
+    }
+
     fn flush(&mut self, path: Path, publishes: usize, cx: &mut StepContext<'_, '_>) {
         let token = self.client.endpoint.token(CHANNEL);
         let is_last = matches!(path, Path::Retained) || self.unconfirmed.route == Route::Once;
@@ -170,6 +198,7 @@ impl MqttSession {
             token,
             publishes,
             is_last,
+            deadline: cx.now.plus_millis(FLUSH_MILLIS),
         });
     }
 

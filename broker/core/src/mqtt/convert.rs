@@ -1,9 +1,11 @@
 //! Converts between MQTT messages and stored messages, by RabbitMQ's rules.
 //!
 //! A stored message has AMQP 0-9-1 properties for other protocols, and a native part for MQTT.
-//! After the fields of [`MqttPart`], the native part has one byte with the QoS and [`HAS_ARRIVAL`],
-//! the arrival time (little endian u64, milliseconds since 1970) if that flag is set, and the MQTT
-//! 5 properties that subscribers receive unchanged.
+//! After the fields of [`MqttPart`], the native part has these, with numbers in little endian:
+//! - one byte with the QoS and two flags;
+//! - with [`HAS_ARRIVAL`], the arrival time (u64, milliseconds since 1970);
+//! - with [`HAS_LONG_TOPIC`], a topic that exceeds a routing key, after its length (u16);
+//! - the MQTT 5 properties that subscribers receive unchanged.
 
 use std::io::Write as _;
 
@@ -14,6 +16,7 @@ use warren_protocol::{FieldTable, FieldValue, Properties, Property as Amqp, Tabl
 
 use super::failure::Failure;
 use super::keys::{self, KEY_BYTES_MAX};
+use super::subscriptions::binding_key;
 use super::{MqttOptions, Terms};
 use crate::endpoint::producer::Publish;
 use crate::message::native::MqttPart;
@@ -21,9 +24,12 @@ use crate::message::{self, MessageParts};
 use crate::shard::command::TTL_MILLIS_MAX;
 use crate::topology::route::for_each_extra_key;
 
-/// The maximum size of a message's MQTT properties. Their AMQP form must fit into one frame.
+/// The maximum size of a message's topic and properties. Their AMQP form must fit into one frame.
 const PROPERTIES_BYTES_MAX: usize = 96 * 1024;
 const HAS_ARRIVAL: u8 = 0b100;
+const HAS_LONG_TOPIC: u8 = 0b1000;
+/// The maximum number of levels in a topic, which bounds the cost of routing.
+const LEVELS_MAX: usize = KEY_BYTES_MAX + 1;
 /// The difference between the clocks of healthy nodes (rule 12).
 const SKEW_MILLIS: u64 = 500;
 
@@ -42,6 +48,7 @@ pub(super) struct Origin<'a> {
 /// The converted parts of one message. A session reuses them, and frees them when it is idle.
 #[derive(Default)]
 pub(super) struct Buffers {
+    /// The routing key of a publish, before it is shortened.
     pub(super) key: Vec<u8>,
     /// The level key of a publish. It is empty if it equals the routing key.
     pub(super) level_key: Vec<u8>,
@@ -71,21 +78,25 @@ impl Buffers {
             buffer.clear();
         }
         keys::push_routing_key(topic, sparkplug, &mut self.key);
-        if self.key.len() > KEY_BYTES_MAX {
-            let text = format!("the topic name is longer than {KEY_BYTES_MAX} bytes");
+        if !is_portable(topic) {
+            let text = "the topic name contains a control character or a noncharacter";
             return Err(Failure::new(Reason::TOPIC_NAME_INVALID, text));
         }
+        let is_long = self.has_long_key();
+        if is_long {
+            check_long_topic(publish)?;
+        }
         let is_ambiguous = sparkplug || topic.as_bytes().contains(&b'.');
-        if is_ambiguous {
+        if is_ambiguous || is_long {
             keys::push_level_key(topic, sparkplug, &mut self.level_key);
-            if self.level_key == self.key {
+            if self.level_key == self.key && !is_long {
                 self.level_key.clear();
             }
         }
         let part = MqttPart {
             retain: publish.retain,
             publisher: origin.terms.client_hash,
-            topic: if publish.retain || is_ambiguous {
+            topic: if publish.retain || is_ambiguous && !is_long {
                 topic.as_bytes()
             } else {
                 &[]
@@ -93,7 +104,7 @@ impl Buffers {
             rest: &[],
         };
         part.encode(&mut self.native);
-        if publish.properties.is_empty() && !origin.options.sets_client_id_header {
+        if publish.properties.is_empty() && !origin.options.sets_client_id_header && !is_long {
             let [high, low] = Amqp::DeliveryMode.flag().to_be_bytes();
             self.properties
                 .extend_from_slice(&[high, low, delivery_mode(publish.qos)]);
@@ -109,12 +120,14 @@ impl Buffers {
         publish: &mqtt::Publish<'_>,
         origin: &Origin<'_>,
     ) -> Result<(), Failure> {
-        if publish.properties.as_bytes().len() > PROPERTIES_BYTES_MAX {
-            let text = format!("the message's properties exceed {PROPERTIES_BYTES_MAX} bytes");
-            return Err(Failure::new(Reason::IMPLEMENTATION_ERROR, text));
-        }
+        check_properties(publish)?;
         let (mut amqp, flags_at) = (Projection::default(), self.native.len());
         self.native.push(publish.qos as u8);
+        if self.has_long_key() {
+            self.native[flags_at] |= HAS_LONG_TOPIC;
+            self.native.put_u16_le(publish.topic.len() as u16);
+            self.native.put_slice(publish.topic.as_bytes());
+        }
         self.response_key.clear();
         for property in publish.properties.iter() {
             match property {
@@ -161,10 +174,15 @@ impl Buffers {
     }
 
     #[inline]
+    pub(super) fn has_long_key(&self) -> bool {
+        self.key.len() > KEY_BYTES_MAX
+    }
+
+    #[inline]
     pub(super) fn address<'a>(&'a self, options: &'a MqttOptions) -> Publish<'a> {
         Publish {
             exchange: options.exchange.as_bytes(),
-            routing_key: &self.key,
+            routing_key: keys::shortened(&self.key),
             native: &self.native,
             mandatory: false,
             unreachable: false,
@@ -181,6 +199,50 @@ impl Buffers {
             .headers(Table::from_raw(&headers))
             .finish()
     }
+}
+
+/// Whether every client accepts this string. A client may close its connection if it receives a
+/// control character or a noncharacter, and would get that message again after each reconnect.
+#[inline]
+fn is_portable(text: &str) -> bool {
+    let is_disallowed = |it: char| {
+        it.is_control() || matches!(it, '\u{fdd0}'..='\u{fdef}') || it as u32 & 0xfffe == 0xfffe
+    };
+    text.bytes().all(|it| matches!(it, b' '..=b'~')) || !text.contains(is_disallowed)
+}
+
+#[inline]
+fn portable(bytes: &[u8]) -> Option<&str> {
+    let text = str::from_utf8(bytes).ok();
+    text.filter(|it| it.len() <= usize::from(u16::MAX) && is_portable(it))
+}
+
+fn check_properties(publish: &mqtt::Publish<'_>) -> Result<(), Failure> {
+    let are_portable = publish.properties.iter().all(|it| match it {
+        Property::ContentType(text) | Property::ResponseTopic(text) => is_portable(text),
+        Property::User(name, value) => is_portable(name) && is_portable(value),
+        _ => true,
+    });
+    let text = if publish.topic.len() + publish.properties.as_bytes().len() > PROPERTIES_BYTES_MAX {
+        format!("the topic and the properties exceed {PROPERTIES_BYTES_MAX} bytes")
+    } else if !are_portable {
+        "a property contains a control character or a noncharacter".to_owned()
+    } else {
+        return Ok(());
+    };
+    Err(Failure::new(Reason::IMPLEMENTATION_ERROR, text))
+}
+
+#[cold]
+fn check_long_topic(publish: &mqtt::Publish<'_>) -> Result<(), Failure> {
+    let text = if publish.retain {
+        format!("the topic of a retained message is longer than {KEY_BYTES_MAX} bytes")
+    } else if publish.topic.split('/').count() > LEVELS_MAX {
+        format!("the topic name has more than {LEVELS_MAX} levels")
+    } else {
+        return Ok(());
+    };
+    Err(Failure::new(Reason::TOPIC_NAME_INVALID, text))
 }
 
 fn delivery_mode(qos: QoS) -> u8 {
@@ -279,6 +341,10 @@ impl<'a> StoredMessage<'a> {
             let (time, rest) = native.rest.split_first_chunk()?;
             (arrival, native.rest) = (Some(u64::from_le_bytes(*time)), rest);
         }
+        if flags & HAS_LONG_TOPIC != 0 {
+            let (len, rest) = native.rest.split_first_chunk()?;
+            (native.topic, native.rest) = rest.split_at_checked(u16::from_le_bytes(*len).into())?;
+        }
         Some(Self {
             parts,
             qos: QoS::from_level(flags & 3)?,
@@ -300,7 +366,7 @@ impl<'a> StoredMessage<'a> {
             buffers.key.clear();
             keys::push_routing_key(topic, sparkplug, &mut buffers.key);
             // Dead-lettering may have replaced the routing key.
-            if buffers.key == self.parts.routing_key {
+            if keys::shortened(&buffers.key) == self.parts.routing_key {
                 buffers.topic.push_str(topic);
                 return true;
             }
@@ -320,6 +386,17 @@ impl<'a> StoredMessage<'a> {
             });
         }
         topics
+    }
+
+    /// Whether the binding of this filter routes the message, even if the topic does not match.
+    #[cold]
+    pub(super) fn is_routed_by(&self, filter: &str, options: &MqttOptions) -> bool {
+        let pattern = binding_key(filter, options);
+        let mut is_routed = keys::routes(&pattern, self.parts.routing_key);
+        for_each_extra_key(Properties::from_raw(self.parts.properties), |key| {
+            is_routed |= keys::routes(&pattern, key);
+        });
+        is_routed && self.parts.exchange == options.exchange.as_bytes()
     }
 
     /// Whether the Message Expiry Interval has passed by this node's clock.
@@ -352,23 +429,20 @@ impl<'a> StoredMessage<'a> {
 
 #[inline]
 fn push_topic_name(key: &[u8], sparkplug: bool, out: &mut String) -> bool {
-    let key = mqtt::string(key).filter(|key| topic::check_name(key).is_ok());
+    let key = portable(key).filter(|key| topic::check_name(key).is_ok());
     key.map(|key| keys::push_topic(key, sparkplug, out))
         .is_some()
 }
 
-/// Omits every value that would make the packet malformed.
+/// Omits every value for which a client could close its connection.
 fn properties_from_amqp(amqp: Properties<'_>, sparkplug: bool, out: &mut Vec<u8>) {
-    if let Some(text) = amqp
-        .content_type()
-        .and_then(|it| mqtt::string(it.as_bytes()))
-    {
+    if let Some(text) = amqp.content_type().and_then(|it| portable(it.as_bytes())) {
         Property::ContentType(text).encode(out);
     }
     let mut correlation = amqp.correlation_id().map(|it| it.as_bytes());
     let mut response_topic = String::new();
     for (name, value) in amqp.headers().unwrap_or_default().iter().flatten() {
-        let Some(name) = mqtt::string(name.as_bytes()) else {
+        let Some(name) = portable(name.as_bytes()) else {
             continue;
         };
         let mut put = |text: &str| Property::User(name, text).encode(out);
@@ -379,7 +453,7 @@ fn properties_from_amqp(amqp: Properties<'_>, sparkplug: bool, out: &mut Vec<u8>
             (CORRELATION_DATA, Value::LongStr(data)) if correlation.is_none() => {
                 correlation = Some(data.0)
             }
-            (_, Value::LongStr(text)) => mqtt::string(text.0).into_iter().for_each(put),
+            (_, Value::LongStr(text)) => portable(text.0).into_iter().for_each(put),
             (_, Value::Bool(flag)) => put(if flag { "true" } else { "false" }),
             (_, Value::Void) => put(""),
             (_, Value::Timestamp(seconds)) => put(&seconds.to_string()),

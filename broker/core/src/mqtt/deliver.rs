@@ -12,6 +12,7 @@ use warren_protocol::mqtt::{Packet, Properties, Property, Publish, QoS, Version,
 
 use super::acknowledge::StepLog;
 use super::convert::{Buffers, StoredMessage};
+use super::keys::KEY_BYTES_MAX;
 use super::subscriptions::{Subscription, SubscriptionTable};
 use super::unmatched::Unmatched;
 use super::window::{Awaits, InFlight, SendWindow};
@@ -328,11 +329,11 @@ impl Deliverer<'_> {
                 self.subscriptions.for_each_match(name, apply)
             }
             Source::Group(filter, _) | Source::Retained(filter) => {
-                // A message from another exchange was addressed to the group's queue itself.
-                let is_addressed = stored.parts.exchange != self.options.exchange.as_bytes();
+                // A message that the filter has not routed has reached the queue in another way.
                 let matching = self.subscriptions.get(filter).filter(|it| {
                     let filter = topic::split_shared(&it.filter).1;
-                    is_addressed || topic::matches(filter.as_bytes(), name.as_bytes())
+                    topic::matches(filter.as_bytes(), name.as_bytes())
+                        || !stored.is_routed_by(&it.filter, self.options)
                 });
                 matching.into_iter().for_each(apply);
             }
@@ -358,7 +359,9 @@ impl Deliverer<'_> {
             let is_sent = self.unmatched.get_or_insert_default().is_sent(delivered);
             if is_sent.ok_or(Admission::Hold)? {
                 let levels = self.subscriptions.all().iter().map(|it| it.options.qos);
-                (grant.is_matched, grant.qos) = (true, levels.max().or(Some(QoS::AtLeastOnce)));
+                // A resend keeps its QoS. The store has a record of each one at QoS 2.
+                let highest = levels.max().filter(|_| !delivered.redelivered);
+                (grant.is_matched, grant.qos) = (true, highest.or(Some(QoS::AtLeastOnce)));
             }
         }
         Ok(grant)
@@ -394,6 +397,7 @@ impl Deliverer<'_> {
             self.steps.push(plan.step(&self.buffers.topic));
         }
         if self.terms.aliases_max > 0
+            && self.buffers.topic.len() <= KEY_BYTES_MAX
             && plan.packet(self.buffers, message).size(version) + ALIAS_BYTES
                 <= self.terms.packet_bytes_max
             && let Some((alias, is_known)) = self

@@ -15,6 +15,7 @@ use crate::dispatch::publish::ConfirmRun;
 use crate::endpoint::channel_of;
 use crate::endpoint::consumer::Consumers;
 use crate::endpoint::context::StepContext;
+use crate::endpoint::flow::earliest;
 use crate::endpoint::producer::Producer;
 use crate::exception::Exception;
 use crate::ids::Token;
@@ -56,7 +57,10 @@ impl Handler for MqttSession {
     }
 
     fn describe(&self, info: &mut SessionInfo) {
-        info.channels.push(self.channel.info());
+        let mut channel = self.channel.info();
+        channel.global_prefetch_count = self.terms.in_flight_max;
+        info.channels.push(channel);
+        info.heartbeat = self.client.heartbeat.silence_max_ms() / 1500;
         info.failure = self
             .failure
             .as_ref()
@@ -103,13 +107,19 @@ impl Handler for MqttSession {
             }
             return self.delete_empty_groups(cx);
         }
-        let declaring = self.handshake.as_mut().and_then(|it| it.declaring.take());
-        let result = match (declaring, result) {
+        let operation = self.handshake.as_mut().and_then(|it| it.operation.take());
+        let result = match (operation, result) {
             (Some(_), Ok(_)) => self.advance_handshake(cx),
             (Some(_), Err(error)) => Err(error.into()),
             (None, result) => self.take_reconcile_response(token, result.map(Some), cx),
         };
         self.close_on_error(result, cx);
+    }
+
+    fn defers_refusal(&mut self, batch: u64, cx: &StepContext<'_, '_>) -> bool {
+        let is_deferred = self.client.endpoint.await_fence(batch, cx);
+        self.unconfirmed.awaits_fence |= is_deferred;
+        is_deferred
     }
 
     fn published(&mut self, run: &ConfirmRun, is_refused: bool) {
@@ -195,6 +205,8 @@ impl Handler for MqttSession {
         // Devices reconnect often, which must not count towards a delivery limit.
         self.client.endpoint.requeue_all(cx.work);
         self.client.endpoint.publisher.flush(cx.work);
+        // This cancels the will of a user that was deleted.
+        _ = self.recheck_will(cx);
         self.give_up_session(cx);
         (self.handshake, self.partial) = (None, None);
         (self.reconciliation, self.retained) = (None, None);
@@ -213,11 +225,14 @@ impl Handler for MqttSession {
 
     #[inline]
     fn deadline(&self) -> Option<Instant> {
-        self.request_deadline().or(self.window.check_at)
+        let own = self.request_deadline().or(self.window.check_at);
+        earliest(own, self.unconfirmed.deadline())
     }
 
     fn poll(&mut self, cx: &mut StepContext<'_, '_>) {
         self.check_interrupted(cx);
+        let result = self.poll_confirms(cx);
+        self.close_on_error(result, cx);
         if self.request_deadline().is_some_and(|at| at <= cx.now) {
             let text = "the cluster did not store the session or its subscriptions in time";
             self.close(&Failure::unavailable(text), cx);

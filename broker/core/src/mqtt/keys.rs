@@ -7,7 +7,7 @@
 
 use std::borrow::Cow;
 
-/// The maximum length of a routing key, and therefore of a topic or a topic filter.
+/// The maximum length of a routing key, and therefore of a topic filter or a retained topic.
 pub(super) const KEY_BYTES_MAX: usize = 255;
 
 const SPARKPLUG_DOT: &str = "___";
@@ -32,6 +32,29 @@ fn push_key(topic: &str, sparkplug: bool, dot: u8, out: &mut Vec<u8>) {
         b'+' => b'*',
         other => other,
     }));
+}
+
+/// The whole characters of a key that fit into a message's routing key.
+#[inline]
+pub(super) fn shortened(key: &[u8]) -> &[u8] {
+    if key.len() <= KEY_BYTES_MAX {
+        return key;
+    }
+    let whole = key[..KEY_BYTES_MAX].utf8_chunks().next();
+    whole.map_or("", |it| it.valid()).as_bytes()
+}
+
+/// Whether a topic exchange routes a key by the level key of a filter.
+pub(super) fn routes(pattern: &[u8], key: &[u8]) -> bool {
+    let mut words = key.split(|it| *it == b'.');
+    for wanted in pattern.split(|it| *it == b'.') {
+        match (wanted, words.next()) {
+            (b"#", _) => return true,
+            (wanted, Some(word)) if wanted == b"*" || wanted == word => {}
+            _ => return false,
+        }
+    }
+    words.next().is_none()
 }
 
 /// Appends the topic that has this level key.

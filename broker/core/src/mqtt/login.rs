@@ -27,8 +27,9 @@ pub(super) struct Handshake {
     pub(super) requested_expiry: u32,
     /// The time by which the store must have answered. It is set once the client has logged in.
     pub(super) deadline: Option<Instant>,
-    /// The token of the operation that declares the vhost's stores.
-    pub(super) declaring: Option<Token>,
+    /// The token of the operation that declares the vhost's stores or fences the session's queue.
+    pub(super) operation: Option<Token>,
+    pub(super) has_fenced: bool,
     /// The store's response, until the session's subscriptions can be checked.
     pub(super) connected: Option<Connected>,
     vhost: String,

@@ -5,14 +5,14 @@
 //!
 //! | step | files |
 //! |---|---|
-//! | connecting | `input.rs`, `login.rs`, `ownership.rs` |
+//! | connecting | `input.rs`, `login.rs`, `imported.rs`, `ownership.rs` |
 //! | publishing | `publish.rs`, `confirms.rs` |
-//! | subscribing | `subscribe.rs`, `reconcile.rs`, `subscriptions.rs`, `cleanup.rs` |
+//! | subscribing | `subscribe.rs`, `reconcile.rs`, `subscriptions.rs`, `fence.rs`, `cleanup.rs` |
 //! | delivering | `deliver.rs`, `unmatched.rs`, `retained.rs`, `window.rs`, `acknowledge.rs` |
 //! | conversion to and from AMQP | `keys.rs`, `convert.rs` |
 //!
 //! Invariant: in steady state, a message at QoS 0 or 1 causes no allocation in this module, unless
-//! its topic contains a dot or it has many user properties.
+//! its topic is long or contains a dot, or it has many user properties.
 
 mod acknowledge;
 mod cleanup;
@@ -20,7 +20,9 @@ mod confirms;
 mod convert;
 mod deliver;
 mod failure;
+mod fence;
 mod handler;
+mod imported;
 mod input;
 mod keys;
 mod login;

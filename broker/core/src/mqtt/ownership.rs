@@ -6,7 +6,6 @@
 
 use std::sync::Arc;
 
-use bytes::BytesMut;
 use warren_protocol::mqtt::{self, Property, QoS, Reason, Status};
 
 use super::convert::{Buffers, Origin};
@@ -17,6 +16,7 @@ use crate::auth::access::{Access, Resource};
 use crate::client::{Lifecycle as _, Need, Started};
 use crate::definitions::mqtt::session_queue;
 use crate::dispatch::mqtt::{Connect, SessionStore};
+use crate::dispatch::wills;
 use crate::endpoint::context::StepContext;
 use crate::ids::Token;
 use crate::operations::Operation;
@@ -101,7 +101,7 @@ impl MqttSession {
         cx: &mut StepContext<'_, '_>,
     ) -> Result<(), Failure> {
         match &self.handshake {
-            Some(it) if it.deadline.is_none() || it.declaring.is_some() => Ok(()),
+            Some(it) if it.deadline.is_none() || it.operation.is_some() => Ok(()),
             Some(_) if self.ownership.is_none() => self.claim_session(cx),
             Some(_) => self.restore_session(cx),
             None => Ok(()),
@@ -120,6 +120,9 @@ impl MqttSession {
         let Some(store) = SessionStore::find(vhost, client_id.as_bytes(), session, nonce) else {
             return self.declare_stores(cx);
         };
+        if self.convert_imported(cx)? {
+            return Ok(());
+        }
         let handshake = self.handshake.get_or_insert_default();
         let (clean_start, requested) = (handshake.clean_start, handshake.requested_expiry);
         let expiry = requested.min(self.options.session_expiry_seconds_max);
@@ -143,8 +146,8 @@ impl MqttSession {
         Ok(())
     }
 
-    /// Checks that the user may delete or resume the session's queue, if there is one. Returns
-    /// false if that check or the will's has to wait.
+    /// Checks that the user may delete the session's queue, if there is one, because any owner can
+    /// end the session. Returns false if that check or the will's has to wait.
     fn may_claim(&mut self, cx: &mut StepContext<'_, '_>) -> Result<bool, Failure> {
         let (vhost, id) = (self.vhost(cx)?, &self.terms.client_id);
         let handshake = self.handshake.get_or_insert_default();
@@ -157,15 +160,10 @@ impl MqttSession {
         if vhost.queue(&session_queue(id.as_bytes())).is_none() {
             return Ok(self.client.may_start_request(&[], cx));
         }
-        let access = if handshake.clean_start {
-            Access::Configure
-        } else {
-            Access::Read
-        };
         let names = [QoS::AtMostOnce, QoS::AtLeastOnce].map(|qos| permission_name(id, qos));
         let needs = names
             .each_ref()
-            .map(|name| Need::Resource(access, Resource::Queue(name)));
+            .map(|name| Need::Resource(Access::Configure, Resource::Queue(name)));
         if !self.client.may_start_request(&needs, cx) {
             return Ok(false);
         }
@@ -191,7 +189,7 @@ impl MqttSession {
             .start_unchecked(Operation::DeclareMqttStores, CHANNEL, cx)
         {
             Started::Waiting(token) => {
-                self.handshake.get_or_insert_default().declaring = Some(token);
+                self.handshake.get_or_insert_default().operation = Some(token);
                 Ok(())
             }
             Started::Done(Err(error)) => Err(error.into()),
@@ -205,14 +203,15 @@ impl MqttSession {
         cx: &mut StepContext<'_, '_>,
     ) -> Result<Will, Failure> {
         let properties = self.check_message(&will.converted, &will.payload, true, cx)?;
-        let (address, mut message) = (will.converted.address(&self.options), BytesMut::new());
-        address
-            .parts(&properties, &will.payload)
-            .encode(&mut message);
-        Ok(Will {
-            delay: will.delay,
-            message: message.freeze(),
-        })
+        let address = will.converted.address(&self.options);
+        let parts = address.parts(&properties, &will.payload);
+        let user = &self.client.endpoint.principal.user;
+        Ok(wills::encode(
+            &parts,
+            will.delay,
+            user,
+            &self.terms.client_id,
+        ))
     }
 
     /// Cancels the will and fails if the user may no longer publish it.

@@ -13,6 +13,8 @@ use super::failure::Failure;
 use super::input::Handled;
 use super::keys::KEY_BYTES_MAX;
 use super::{CHANNEL, MqttSession};
+use crate::auth::access::Access;
+use crate::client::Need;
 use crate::discards::Discard;
 use crate::dispatch::publish::ConfirmRun;
 use crate::endpoint::context::StepContext;
@@ -54,8 +56,9 @@ impl MqttSession {
                     let unknown = || Failure::protocol(format!("topic alias {alias} is not set"));
                     aliased = Some(Arc::clone(self.aliases.get(&alias).ok_or_else(unknown)?));
                 }
-                Property::TopicAlias(alias) if publish.topic.len() > KEY_BYTES_MAX => {
-                    self.aliases.remove(&alias);
+                Property::TopicAlias(_) if publish.topic.len() > KEY_BYTES_MAX => {
+                    let text = format!("a topic above {KEY_BYTES_MAX} bytes cannot have an alias");
+                    return Err(Failure::new(Reason::TOPIC_ALIAS_INVALID, text));
                 }
                 Property::TopicAlias(alias) => {
                     drop(self.aliases.insert(alias, publish.topic.into()))
@@ -133,13 +136,22 @@ impl MqttSession {
         is_for_store: bool,
         cx: &mut StepContext<'_, '_>,
     ) -> Result<Cow<'b, [u8]>, Failure> {
+        if converted.has_long_key() {
+            let need = Need::Topic {
+                access: Access::Write,
+                exchange: self.options.exchange.as_bytes(),
+                key: &converted.key,
+            };
+            self.client.check(need, cx)?;
+        }
         let (endpoint, address) = (&mut self.client.endpoint, converted.address(&self.options));
         let too_large = |error| Failure {
             reason: Reason::PACKET_TOO_LARGE,
             ..Failure::from(error)
         };
         // Properties are stored in two forms, but no message may be larger than one from AMQP.
-        let metadata = converted.properties.len() + address.native.len();
+        let metadata =
+            converted.properties.len() + converted.level_key.len() + address.native.len();
         let excess = metadata.saturating_sub(FRAME_MAX_BYTES_DEFAULT as usize);
         endpoint
             .check_size((payload.len() + excess) as u64)

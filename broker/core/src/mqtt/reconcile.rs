@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use warren_cluster_core::ids::Instant;
+use warren_cluster_core::rows::Precondition;
 use warren_protocol::mqtt::Reason;
 use warren_protocol::{FieldTable, ReplyCode};
 
@@ -25,6 +26,7 @@ use crate::endpoint::{consumer, short};
 use crate::exception::{Exception, resource};
 use crate::ids::Token;
 use crate::operations::{Answer, Operation};
+use crate::shard::mqtt::PacketStep;
 use crate::topology::Vhost;
 
 /// The connection closes if a change takes longer, because its keep-alive timer is suspended.
@@ -39,7 +41,7 @@ pub(super) type Changes = BTreeMap<Box<str>, Option<Subscription>>;
 enum Stage {
     Start,
     DeclareQueue,
-    AdoptQueue,
+    Record,
     DeclareGroups,
     Bind,
     Unbind,
@@ -52,8 +54,8 @@ impl Stage {
     fn next(self) -> Option<Self> {
         Some(match self {
             Self::Start => Self::DeclareQueue,
-            Self::DeclareQueue => Self::AdoptQueue,
-            Self::AdoptQueue => Self::DeclareGroups,
+            Self::DeclareQueue => Self::Record,
+            Self::Record => Self::DeclareGroups,
             Self::DeclareGroups => Self::Bind,
             Self::Bind => Self::Unbind,
             Self::Unbind => Self::DeclareGroupQueues,
@@ -74,6 +76,8 @@ pub(super) struct Reconciliation {
     awaited: BTreeMap<Token, Option<u32>>,
     /// The name of the session's new queue.
     declared: Option<Vec<u8>>,
+    /// The precondition of a persistent session's binds and unbinds.
+    guard: Option<Precondition>,
     error: Option<Exception>,
     retries: u8,
 }
@@ -87,6 +91,7 @@ impl Reconciliation {
             stage: Stage::Start,
             awaited: BTreeMap::new(),
             declared: None,
+            guard: None,
             error: None,
             retries: 0,
         }
@@ -113,7 +118,7 @@ impl Reconciliation {
     /// Repeats the stages after a lost race, or starts to undo a SUBSCRIBE that has failed.
     fn recover(&mut self, error: Exception, current: &SubscriptionTable) -> Result<(), Failure> {
         let is_race = error.code == ReplyCode::NotFound && self.stage >= Stage::Bind;
-        self.stage = Stage::AdoptQueue;
+        self.stage = Stage::Record;
         self.retries += 1;
         if is_race && self.retries <= RETRIES_MAX {
             return Ok(());
@@ -166,11 +171,18 @@ impl MqttSession {
                 state.recover(error, &self.subscriptions)?;
             }
             let Some(stage) = state.stage.next() else {
+                // A failed operation may still commit.
+                if state.guard.is_some() && state.retries == 0 {
+                    self.steps.push(PacketStep::Rebinding(false));
+                    self.submit_steps(cx);
+                }
                 return self.respond(state.changes, state.response, cx);
             };
             state.stage = stage;
             for operation in self.begin_stage(&mut state, cx)? {
-                match self.client.start_unchecked(operation, CHANNEL, cx) {
+                let is_guarded = matches!(stage, Stage::Bind | Stage::Unbind);
+                let guard = state.guard.clone().filter(|_| is_guarded);
+                match self.client.start_guarded(operation, guard, CHANNEL, cx) {
                     Started::Done(result) => state.record(result.map(Some)),
                     Started::Waiting(token) => drop(state.awaited.insert(token, None)),
                 }
@@ -188,18 +200,12 @@ impl MqttSession {
     ) -> Result<Vec<Operation>, Failure> {
         let (vhost, topology) = (self.vhost(cx)?, cx.env.topology);
         let default_kind = topology.default_queue_kind(vhost.row());
+        if state.stage == Stage::Record {
+            self.record_change(state, vhost, cx)?;
+        }
         let Some(queue) = self.queue else {
             if state.stage == Stage::DeclareQueue && state.added().next().is_some() {
                 return Ok(vec![self.declare_session_queue(vhost, default_kind)]);
-            }
-            if let Some(name) = state.declared.take() {
-                let queue = *self.queue.insert(vhost.require_queue(&name)?.id());
-                if self.terms.is_persistent {
-                    let token = self.client.endpoint.token(CHANNEL);
-                    let id = self.terms.client_id.as_bytes();
-                    self.store().adopt(id, queue, token, cx.work);
-                    state.awaited.insert(token, None);
-                }
             }
             return Ok(Vec::new());
         };
@@ -207,7 +213,7 @@ impl MqttSession {
         let queue = &topology.queue(queue).ok_or_else(deleted)?.name;
         let options = &self.options;
         Ok(match state.stage {
-            Stage::Start | Stage::DeclareQueue | Stage::AdoptQueue => Vec::new(),
+            Stage::Start | Stage::DeclareQueue | Stage::Record => Vec::new(),
             Stage::DeclareGroups => self.declare_groups(state, vhost),
             Stage::Bind => state
                 .added()
@@ -230,6 +236,40 @@ impl MqttSession {
                 Vec::new()
             }
         })
+    }
+
+    /// Takes the new queue, if there is one. A persistent session then logs that queue, its unsent
+    /// retained messages, and that its bindings will change.
+    fn record_change(
+        &mut self,
+        state: &mut Reconciliation,
+        vhost: &Vhost,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<(), Failure> {
+        let declared = state.declared.take();
+        if let Some(name) = &declared {
+            self.queue = Some(vhost.require_queue(name)?.id());
+        }
+        let topology = cx.env.topology;
+        let queue = self.queue.and_then(|id| topology.queue(id));
+        let Some(queue) = queue.filter(|_| self.terms.is_persistent) else {
+            return Ok(());
+        };
+        if declared.is_some() {
+            let token = self.client.endpoint.token(CHANNEL);
+            let id = self.terms.client_id.as_bytes();
+            self.store().adopt(id, queue.id(), token, cx.work);
+            state.awaited.insert(token, None);
+        }
+        state.guard = self.guard(&state.changes, vhost, queue);
+        if state.guard.is_some() {
+            self.steps.push(PacketStep::Rebinding(true));
+        }
+        self.record_unsent_retained();
+        if let Some(token) = self.submit_steps(cx) {
+            state.awaited.insert(token, None);
+        }
+        Ok(())
     }
 
     /// Refuses a group whose name another queue has, because members would take its messages.
@@ -280,7 +320,12 @@ impl MqttSession {
     }
 
     /// The operations that remove the bindings of removed or changed subscriptions.
-    fn outdated_bindings(&self, changes: &Changes, vhost: &Vhost, queue: &[u8]) -> Vec<Operation> {
+    pub(super) fn outdated_bindings(
+        &self,
+        changes: &Changes,
+        vhost: &Vhost,
+        queue: &[u8],
+    ) -> Vec<Operation> {
         let keys = BTreeSet::from_iter(changes.keys().map(|it| binding_key(it, &self.options)));
         let bindings = vhost.bindings_of_destination(DestinationKind::Queue, queue);
         let outdated = bindings
@@ -356,7 +401,7 @@ fn classic(default_kind: QueueKind) -> FieldTable {
     }
 }
 
-fn declare_durable(name: Vec<u8>, vhost: &Vhost, default_kind: QueueKind) -> Operation {
+pub(super) fn declare_durable(name: Vec<u8>, vhost: &Vhost, default_kind: QueueKind) -> Operation {
     // An existing queue may come from RabbitMQ's definitions, which give it other arguments.
     let existing = vhost
         .queue(&name)

@@ -3,51 +3,98 @@
 //! Invariants:
 //! - the session holds at most one page of retained messages;
 //! - live messages wait until the last page is written. The subscription was bound before the first
-//!   page was read, so the client ends with the newest value of every topic.
+//!   page was read, so the client ends with the newest value of every topic;
+//! - a persistent session logs its position together with its deliveries, so its next connection
+//!   sends the remaining topics.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::vec::IntoIter;
 
 use bytes::Bytes;
 use warren_cluster_core::broken;
 
+use super::convert::StoredMessage;
 use super::deliver::Source;
 use super::window::Awaits;
 use super::{CHANNEL, MqttSession};
 use crate::client::Admission;
+use crate::definitions::mqtt::client_hash;
+use crate::endpoint::consumer::deliver::parts;
 use crate::endpoint::context::StepContext;
 use crate::ids::Token;
-use crate::shard::mqtt::{PacketStep, RetainedDelivery};
+use crate::message::native::MqttPart;
+use crate::shard::mqtt::{PacketStep, RetainedDelivery, UNSENT_FILTERS_MAX, UnsentRetained};
 
 #[derive(Default)]
 pub(super) struct RetainedReader {
     /// The previous connection's unacknowledged deliveries. They precede all other deliveries, so
     /// that none takes their packet identifiers.
     resends: IntoIter<RetainedDelivery>,
-    /// The delivery whose topic is the current filter.
+    /// The delivery that the page belongs to. Without one, the page belongs to the first filter.
     resending: Option<RetainedDelivery>,
-    /// The filters that have not been started. Each belongs to a subscription.
-    waiting: BTreeSet<Box<str>>,
-    filter: Bytes,
-    page: IntoIter<Bytes>,
-    /// The position of the filter's next page, if it has one.
-    next: Option<Bytes>,
+    /// The incomplete filters. Each belongs to a subscription.
+    filters: VecDeque<Box<str>>,
+    /// The last topic that was handled for the first filter, or no bytes.
+    after: Bytes,
+    page: Option<Page>,
     awaited: Option<Token>,
 }
 
+struct Page {
+    messages: IntoIter<Bytes>,
+    /// The position of the filter's next page, if it has one.
+    next: Option<Bytes>,
+    /// The page has waited for the client, so its messages may have expired.
+    has_waited: bool,
+}
+
+fn filter_hash(filter: &str) -> u32 {
+    client_hash(filter.as_bytes()) as u32
+}
+
 impl MqttSession {
-    pub(super) fn request_retained(&mut self, filters: Vec<Box<str>>) {
+    /// Adds the filters of a SUBSCRIBE. An incomplete filter starts again.
+    pub(super) fn request_retained(&mut self, filters: BTreeSet<Box<str>>) {
         if !filters.is_empty() {
+            self.cancel_retained(|filter| filters.contains(filter));
             self.retained
                 .get_or_insert_default()
-                .waiting
+                .filters
                 .extend(filters);
         }
     }
 
-    pub(super) fn resend_retained(&mut self, deliveries: Vec<RetainedDelivery>) {
-        if !deliveries.is_empty() {
-            self.retained.get_or_insert_default().resends = deliveries.into_iter();
+    pub(super) fn record_unsent_retained(&mut self) {
+        if let Some(reader) = &self.retained {
+            let filters = reader.filters.iter().take(UNSENT_FILTERS_MAX);
+            self.steps.push(PacketStep::Unsent(UnsentRetained {
+                filters: filters.map(|it| filter_hash(it)).collect(),
+                after: reader.after[..].into(),
+            }));
+        }
+    }
+
+    /// Continues the previous connection's retained messages, for the remaining subscriptions.
+    pub(super) fn restore_retained(
+        &mut self,
+        resends: Vec<RetainedDelivery>,
+        unsent: UnsentRetained,
+    ) {
+        if resends.is_empty() && unsent.filters.is_empty() {
+            return;
+        }
+        let filters = self.subscriptions.all().iter().map(|it| &*it.filter);
+        let by_hash = BTreeMap::from_iter(filters.map(|it| (filter_hash(it), it)));
+        let known = unsent.filters.iter().filter_map(|it| by_hash.get(it));
+        let reader = self.retained.get_or_insert_default();
+        reader.resends = resends.into_iter();
+        reader.filters = known.map(|it| Box::from(*it)).collect();
+        if unsent
+            .filters
+            .first()
+            .is_some_and(|it| by_hash.contains_key(it))
+        {
+            reader.after = unsent.after.into();
         }
     }
 
@@ -70,10 +117,17 @@ impl MqttSession {
         }
     }
 
-    pub(super) fn cancel_retained(&mut self, filter: &str) {
-        if let Some(reader) = &mut self.retained {
-            reader.waiting.remove(filter);
+    pub(super) fn cancel_retained(&mut self, is_cancelled: impl Fn(&str) -> bool) {
+        let Some(reader) = &mut self.retained else {
+            return;
+        };
+        if reader.filters.front().is_some_and(|it| is_cancelled(it)) {
+            reader.after = Bytes::new();
+            if reader.resending.is_none() {
+                (reader.page, reader.awaited) = (None, None);
+            }
         }
+        reader.filters.retain(|it| !is_cancelled(it));
     }
 
     pub(super) fn is_reading_retained(&self) -> bool {
@@ -89,7 +143,11 @@ impl MqttSession {
         if let Some(reader) = &mut self.retained
             && reader.awaited.take_if(|it| *it == token).is_some()
         {
-            (reader.page, reader.next) = (page.into_iter(), next);
+            reader.page = Some(Page {
+                messages: page.into_iter(),
+                next,
+                has_waited: false,
+            });
         }
     }
 
@@ -102,53 +160,86 @@ impl MqttSession {
         else {
             return;
         };
+        self.write_page(&mut reader);
+        if let Some(page) = reader.page.take_if(|it| it.messages.as_slice().is_empty()) {
+            match (reader.resending.take(), page.next) {
+                (Some(it), _) if self.window.get(it.id).is_none() => self.abandon_resend(&it),
+                (Some(_), _) => {}
+                (None, Some(next)) => reader.after = next,
+                (None, None) => {
+                    reader.filters.pop_front();
+                    reader.after = Bytes::new();
+                }
+            }
+        }
+        if reader.page.is_some() || self.request_page(&mut reader, cx) {
+            self.retained = Some(reader);
+        } else {
+            if self.terms.is_persistent {
+                self.steps
+                    .push(PacketStep::Unsent(UnsentRetained::default()));
+            }
+            self.resume_deliveries(cx);
+        }
+        self.submit_steps(cx);
+    }
+
+    fn write_page(&mut self, reader: &mut RetainedReader) {
+        let Some(page) = &mut reader.page else {
+            return;
+        };
+        let filter = reader.filters.front().map_or("", |it| &**it);
+        let source = match &reader.resending {
+            Some(delivery) => Source::Resent(delivery),
+            None => Source::Retained(filter.as_bytes()),
+        };
+        let may_expire =
+            std::mem::replace(&mut page.has_waited, true) && reader.resending.is_none();
+        let (mut last, mut is_outdated) = (None::<Bytes>, false);
         self.with_deliverer(|deliverer, client, _| {
+            let clock = client.endpoint.options.clock;
             while client.has_room()
-                && let Some(message) = reader.page.as_slice().first()
+                && let Some(message) = page.messages.as_slice().first()
             {
-                let source = match &reader.resending {
-                    Some(delivery) => Source::Resent(delivery),
-                    None => Source::Retained(&reader.filter),
-                };
                 match deliverer.plan(source, message) {
                     Admission::Hold => break,
                     Admission::Skip => {}
-                    Admission::Write | Admission::WriteSettled => {
-                        deliverer.write_planned(&mut client.outbox, 0, message)
+                    _ if may_expire && StoredMessage::new(parts(message)).seems_expired(clock) => {
+                        is_outdated = true;
+                        break;
                     }
+                    _ => deliverer.write_planned(&mut client.outbox, 0, message),
                 }
-                reader.page.next();
+                last = page.messages.next();
             }
         });
-        if reader.page.as_slice().is_empty()
-            && let Some(delivery) = reader.resending.take()
-            && self.window.get(delivery.id).is_none()
+        if reader.resending.is_none()
+            && let Some(message) = &last
+            && let Some(MqttPart { topic, .. }) = MqttPart::decode(parts(message).native)
         {
-            self.abandon_resend(&delivery);
-        }
-        self.submit_steps(cx);
-        if reader.page.as_slice().is_empty() {
-            let after = reader
-                .next
-                .take()
-                .filter(|_| self.subscriptions.get(&reader.filter).is_some());
-            if let Some(delivery) = reader.resends.next() {
-                reader.filter = Bytes::copy_from_slice(&delivery.topic);
-                reader.resending = Some(delivery);
-            } else if after.is_none() {
-                let Some(filter) = reader.waiting.pop_first() else {
-                    return self.resume_deliveries(cx);
-                };
-                reader.filter = filter.into_string().into();
+            reader.after = Bytes::copy_from_slice(topic);
+            if self.terms.is_persistent {
+                self.steps
+                    .push(PacketStep::SentUpTo(filter_hash(filter), topic.into()));
             }
-            let token = *reader.awaited.insert(self.client.endpoint.token(CHANNEL));
-            self.store().read_retained(
-                reader.filter.clone(),
-                after.unwrap_or_default(),
-                token,
-                cx.work,
-            );
         }
-        self.retained = Some(reader);
+        if is_outdated {
+            // The rest is read again, because only the store's leader decides on expiry (rule 12).
+            reader.page = None;
+        }
+    }
+
+    /// Returns false if all messages are written.
+    fn request_page(&mut self, reader: &mut RetainedReader, cx: &mut StepContext<'_, '_>) -> bool {
+        reader.resending = reader.resends.next();
+        let (filter, after) = match (&reader.resending, reader.filters.front()) {
+            (Some(delivery), _) => (&delivery.topic[..], Bytes::new()),
+            (None, Some(filter)) => (filter.as_bytes(), reader.after.clone()),
+            (None, None) => return false,
+        };
+        let filter = Bytes::copy_from_slice(filter);
+        let token = *reader.awaited.insert(self.client.endpoint.token(CHANNEL));
+        self.store().read_retained(filter, after, token, cx.work);
+        true
     }
 }

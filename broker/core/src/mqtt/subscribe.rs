@@ -2,6 +2,8 @@
 //!
 //! Invariant: the connection's user may read every subscription in the session's table.
 
+use std::collections::BTreeSet;
+
 use warren_protocol::mqtt::{
     Ack, Packet, Properties, Property, QoS, Reason, Results, RetainHandling, Subscribe,
     SubscriptionOptions, Unsubscribe, topic,
@@ -17,8 +19,8 @@ use crate::client::Need;
 use crate::definitions::DestinationKind;
 use crate::endpoint::context::StepContext;
 use crate::exception::Exception;
-use crate::ids::QueueId;
 use crate::operations::Operation;
+use crate::shard::mqtt::{Connected, PacketStep};
 
 const TO_SUBSCRIBE: &[Access] = &[Access::Configure, Access::Write, Access::Read];
 pub(super) const TO_RECEIVE: &[Access] = &[Access::Read];
@@ -33,8 +35,6 @@ pub(super) enum Response {
     SubAck {
         id: u16,
         codes: Vec<u8>,
-        /// The filters whose retained messages follow.
-        retained: Vec<Box<str>>,
         /// The error with which the connection closes after SUBACK.
         denial: Option<Exception>,
     },
@@ -147,7 +147,7 @@ impl MqttSession {
             Property::SubscriptionId(id) => Some(id),
             _ => None,
         });
-        let (mut changes, mut codes, mut retained) = (Changes::new(), Vec::new(), Vec::new());
+        let (mut changes, mut codes, mut retained) = (Changes::new(), Vec::new(), BTreeSet::new());
         let (mut total, mut denied) = (self.subscriptions.all().len(), Vec::new());
         for (filter, requested) in packet.subscriptions.iter() {
             let (options, handling) = self.grant(filter, requested)?;
@@ -174,7 +174,7 @@ impl MqttSession {
                     if handling == RetainHandling::Always
                         || handling == RetainHandling::IfNew && is_new
                     {
-                        retained.push(filter.into());
+                        retained.insert(filter.into());
                     }
                     total += usize::from(is_new);
                     changes.insert(filter.into(), Some(subscription));
@@ -183,16 +183,8 @@ impl MqttSession {
             });
         }
         let (id, denial) = (packet.id, self.report_denials(denied, cx));
-        self.change(
-            changes,
-            Response::SubAck {
-                id,
-                codes,
-                retained,
-                denial,
-            },
-            cx,
-        )
+        self.request_retained(retained);
+        self.change(changes, Response::SubAck { id, codes, denial }, cx)
     }
 
     /// Records denied subscriptions in the audit log. Returns the error that closes the connection.
@@ -223,8 +215,7 @@ impl MqttSession {
             if !is_valid_filter(filter, &self.options) {
                 return Reason::TOPIC_FILTER_INVALID.0;
             }
-            // An unknown filter is unbound too, because the previous connection may have bound it
-            // during the takeover.
+            // An unknown filter is unbound too, because an operator may have bound it.
             match (
                 changes.insert(filter.into(), None),
                 self.subscriptions.get(filter),
@@ -234,6 +225,7 @@ impl MqttSession {
             }
         });
         let (id, codes) = (packet.id, codes.collect());
+        self.cancel_retained(|filter| changes.contains_key(filter));
         self.change(changes, Response::UnsubAck { id, codes }, cx)
     }
 
@@ -253,7 +245,7 @@ impl MqttSession {
         let Some(connected) = self.handshake.as_mut().and_then(|it| it.connected.take()) else {
             return Ok(());
         };
-        let Some(changes) = self.restore_subscriptions(connected.queue, cx)? else {
+        let Some(changes) = self.restore_subscriptions(&connected, cx)? else {
             self.handshake.get_or_insert_default().connected = Some(connected);
             return Ok(());
         };
@@ -268,7 +260,10 @@ impl MqttSession {
             self.window.restore(&connected.outgoing),
         );
         self.schedule_interrupted_check(cx.now);
-        self.resend_retained(connected.retained);
+        self.restore_retained(connected.retained, connected.unsent);
+        if connected.is_rebinding {
+            self.steps.push(PacketStep::Rebinding(false));
+        }
         self.change(
             changes,
             Response::ConnAck {
@@ -281,17 +276,17 @@ impl MqttSession {
     }
 
     /// Fills the table from the queue's bindings. Returns the groups to join again and the
-    /// subscriptions to remove, or `None` if a permission check has to wait.
+    /// subscriptions to remove, or `None` if the fence or a permission check has to wait.
     fn restore_subscriptions(
         &mut self,
-        queue: Option<QueueId>,
+        connected: &Connected,
         cx: &mut StepContext<'_, '_>,
     ) -> Result<Option<Changes>, Failure> {
         let (mut changes, vhost) = (Changes::new(), self.vhost(cx)?);
-        if !self.client.may_start_request(&[], cx) {
+        if !self.client.may_start_request(&[], cx) || !self.fence(connected, cx)? {
             return Ok(None);
         }
-        let Some(queue) = queue.and_then(|id| cx.env.topology.queue(id)) else {
+        let Some(queue) = connected.queue.and_then(|id| cx.env.topology.queue(id)) else {
             return Ok(Some(changes));
         };
         let mut bindings =
@@ -325,10 +320,7 @@ impl MqttSession {
         for (filter, subscription) in changes {
             match subscription {
                 Some(subscription) => self.subscriptions.insert(subscription),
-                None => {
-                    self.subscriptions.remove(&filter);
-                    self.cancel_retained(&filter);
-                }
+                None => self.subscriptions.remove(&filter),
             }
         }
         // The specification discards a packet that exceeds the client's limit.
@@ -346,7 +338,6 @@ impl MqttSession {
             Response::SubAck {
                 id,
                 ref codes,
-                retained,
                 denial,
             } => {
                 self.send_if_it_fits(&Packet::SubAck(Results {
@@ -355,7 +346,6 @@ impl MqttSession {
                     codes,
                 }));
                 denial.map_or(Ok(()), Err)?;
-                self.request_retained(retained);
             }
             Response::UnsubAck { id, ref codes } => {
                 self.send_if_it_fits(&Packet::UnsubAck(Results {

@@ -16,6 +16,8 @@ use crate::topology::Binding;
 const OPTIONS: &str = "x-mqtt-options";
 const IDENTIFIER: &str = "x-mqtt-subscription-id";
 const FILTER: &str = "x-mqtt-filter";
+/// The table of options in a binding that was imported from RabbitMQ.
+const IMPORTED_OPTIONS: &str = "x-mqtt-subscription-opts";
 
 /// Up to this many filters are compared with a topic one by one.
 const SCANNED_MAX: usize = 8;
@@ -72,9 +74,21 @@ impl Subscription {
             Some(filter) => filter.as_str()?.into(),
             None => keys::filter_of(&binding.routing_key)?.into(),
         };
-        let options =
+        let mut options =
             SubscriptionOptions::from_byte(number(OPTIONS).unwrap_or(1).try_into().ok()?)?;
-        let id = u32::try_from(number(IDENTIFIER).unwrap_or(0)).ok()?;
+        let mut id = number(IDENTIFIER);
+        if let Some(imported) = binding
+            .arguments
+            .get(IMPORTED_OPTIONS)
+            .and_then(FieldValue::as_table)
+        {
+            let is_set =
+                |name: &str| imported.get(name).and_then(FieldValue::as_bool) == Some(true);
+            options.no_local = is_set("no-local");
+            options.retain_as_published = is_set("retain-as-published");
+            id = imported.get("id").and_then(FieldValue::as_i64);
+        }
+        let id = u32::try_from(id.unwrap_or(0)).ok()?;
         let is_valid = id <= VARINT_MAX
             && is_valid_filter(&filter, settings)
             && *binding.routing_key == *binding_key(&filter, settings);

@@ -1,13 +1,17 @@
 //! Decides about a message in the session's queue that matches no known subscription.
 //!
-//! The previous connection may have bound its subscription during the takeover. Otherwise the
-//! message is sent if it comes from another exchange, or if its delivery at QoS 2 has begun.
+//! An operator may have bound a subscription since the client connected. Otherwise the message is
+//! sent if it may have passed another exchange, or if its delivery may have begun before an
+//! UNSUBSCRIBE.
 //!
 //! Invariant: such a message is sent only if the user may read its topic, because it may have been
 //! queued for another user.
 
+use warren_protocol::mqtt::QoS;
+
 use super::MqttSession;
-use super::subscribe::TO_RECEIVE;
+use super::convert::StoredMessage;
+use super::subscribe::{TO_RECEIVE, permission_name};
 use super::subscriptions::{Subscription, is_shared};
 use crate::auth::access::{Access, Resource};
 use crate::client::Need;
@@ -24,6 +28,8 @@ pub(super) struct Unmatched {
     decision: Option<(MessageId, bool)>,
     /// The vhost's serial number when the queue's bindings were last read.
     serial: Option<u64>,
+    /// Some of those bindings are no subscriptions at the topic exchange or in a group.
+    has_other_bindings: bool,
 }
 
 impl Unmatched {
@@ -46,6 +52,11 @@ impl MqttSession {
         }
         let message = parts(&delivered.message);
         let (access, exchange) = (Access::Read, self.options.exchange.as_bytes());
+        let names = [QoS::AtMostOnce, QoS::AtLeastOnce]
+            .map(|qos| permission_name(&self.terms.client_id, qos));
+        let queues = names
+            .each_ref()
+            .map(|name| Need::Resource(access, Resource::Queue(name)));
         let needs = [
             Need::Resource(access, Resource::Exchange(exchange)),
             Need::Topic {
@@ -54,14 +65,32 @@ impl MqttSession {
                 key: message.routing_key,
             },
         ];
-        if !self.client.may_start_request(&needs, cx) {
+        if !self.client.may_start_request(&[queues, needs].concat(), cx) {
             return;
         }
-        let has_begun = self.window.interrupted_id(delivered.id).is_some();
-        let is_sent = (has_begun || message.exchange != exchange)
+        let is_sent = self.is_addressed(&delivered)
+            && queues.iter().any(|it| self.client.check(*it, cx).is_ok())
             && needs.iter().all(|it| self.client.check(*it, cx).is_ok());
         self.unmatched.get_or_insert_default().decision = Some((delivered.id, is_sent));
         self.resume_deliveries(cx);
+    }
+
+    /// Whether the message is meant for this client although no subscription matches it.
+    fn is_addressed(&self, delivered: &Delivered) -> bool {
+        let stored = StoredMessage::new(parts(&delivered.message));
+        if self.window.interrupted_id(delivered.id).is_some()
+            || stored.parts.exchange != self.options.exchange.as_bytes()
+        {
+            return true;
+        }
+        let may_have_begun = delivered.redelivered && stored.qos != QoS::AtMostOnce;
+        let has_other_bindings = self
+            .unmatched
+            .as_ref()
+            .is_some_and(|it| it.has_other_bindings);
+        let mut filters = self.subscriptions.all().iter().map(|it| &*it.filter);
+        (may_have_begun || has_other_bindings)
+            && !filters.any(|it| !is_shared(it) && stored.is_routed_by(it, &self.options))
     }
 
     /// Adds the permitted subscriptions that were bound after the session was resumed. Returns
@@ -76,8 +105,14 @@ impl MqttSession {
         if self.unmatched.get_or_insert_default().serial == serial {
             return true;
         }
+        let mut has_other_bindings = false;
         for binding in vhost.bindings_of_destination(DestinationKind::Queue, &queue.name) {
-            if let Some(late) = Subscription::from_binding(binding, &self.options)
+            let subscription = Subscription::from_binding(binding, &self.options);
+            let is_from_topics = *binding.source == *self.options.exchange.as_bytes();
+            has_other_bindings |= subscription
+                .as_ref()
+                .is_none_or(|it| !is_from_topics && !is_shared(&it.filter));
+            if let Some(late) = subscription
                 && !is_shared(&late.filter)
                 && self.subscriptions.get(late.filter.as_bytes()).is_none()
             {
@@ -88,7 +123,8 @@ impl MqttSession {
                 }
             }
         }
-        self.unmatched.get_or_insert_default().serial = serial;
+        let state = self.unmatched.get_or_insert_default();
+        (state.serial, state.has_other_bindings) = (serial, has_other_bindings);
         true
     }
 }

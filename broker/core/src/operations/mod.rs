@@ -14,6 +14,7 @@ pub mod incarnations;
 pub mod limits;
 pub mod links;
 mod mqtt;
+pub mod mqtt_leftovers;
 pub mod mutes;
 pub mod orphans;
 pub mod parameters;
@@ -74,6 +75,8 @@ pub struct Control {
     tries: u32,
     /// The queue that this delete has closed.
     closed: Option<QueueId>,
+    /// A further precondition for the replicated rows that each try writes first.
+    guard: Option<Precondition>,
     stage: Stage,
 }
 
@@ -126,8 +129,21 @@ impl Control {
         token: Token,
         work: &mut Work,
     ) -> Progress {
+        Self::start_guarded((operation, None), actor, context, token, work)
+    }
+
+    /// Begins an operation that fails without an effect if its guard no longer holds.
+    #[must_use]
+    pub fn start_guarded(
+        (operation, guard): (Operation, Option<Precondition>),
+        actor: &Actor,
+        context: &OperationContext<'_>,
+        token: Token,
+        work: &mut Work,
+    ) -> Progress {
         let control = Self {
             operation,
+            guard,
             actor: actor.clone(),
             token,
             tries: 0,
@@ -221,7 +237,17 @@ impl Control {
             Operation::Bind(bind) => step.bind(bind),
             Operation::Unbind(bind) => step.unbind(bind),
             Operation::DeclareMqttStores => step.declare_mqtt_stores(),
+            Operation::FenceQueue(id) => Ok(step.fence_queue(*id)),
         };
+        for item in &mut work.items[earlier..] {
+            if let Item::Transact {
+                shard, transaction, ..
+            } = item
+                && *shard == Store::Replicated.shard()
+            {
+                transaction.preconditions.extend(self.guard.clone());
+            }
+        }
         let next = withdraw_unreadable(work, earlier).and(next);
         self.report_to_audit_log(&next, work);
         self.settle(next)

@@ -1,11 +1,12 @@
 //! Declares and protects the queues that hold MQTT's state.
 
-use warren_cluster_core::rows::{Precondition, Transaction};
+use warren_cluster_core::rows::{Precondition, Transaction, Write};
 
 use super::{Answer, Next, Operation, Stage, Step};
 use crate::definitions::mqtt::{MARKER, MQTT_SINCE, StoreName};
 use crate::definitions::{ExchangeKey, QueueRow, Store, changes};
 use crate::exception::{Exception, resource};
+use crate::ids::QueueId;
 use crate::topology::Queue;
 
 impl Step<'_, '_> {
@@ -28,6 +29,26 @@ impl Step<'_, '_> {
         self.work
             .transact(Store::Replicated.shard(), all, Some(self.token));
         Ok(Next::Wait(Stage::Writing(Answer::Done)))
+    }
+
+    pub(super) fn fence_queue(&mut self, id: QueueId) -> Next {
+        let Some(queue) = self.context.topology.queue(id) else {
+            return Next::Done(Answer::Done);
+        };
+        let row = QueueRow {
+            created: queue.row.created.or(Some(queue.version)),
+            ..QueueRow::clone(&queue.row)
+        };
+        let transaction = Transaction {
+            preconditions: vec![Precondition::Unchanged(queue.row_key(), queue.version)],
+            writes: vec![Write::Put {
+                row: queue.row_key(),
+                value: row.encode(),
+            }],
+        };
+        self.work
+            .transact(queue.store.shard(), transaction, Some(self.token));
+        Next::Wait(Stage::Writing(Answer::Done))
     }
 
     /// For a new queue of a shared subscription: the precondition that the subscription still has

@@ -8,7 +8,7 @@ use warren_cluster_core::rows::Committed;
 use crate::definitions::{Bind, DeclareExchange, DeclareQueue};
 use crate::dispatch::work::Ended;
 use crate::exception::Exception;
-use crate::ids::{MessageId, SessionId};
+use crate::ids::{MessageId, QueueId, SessionId};
 use crate::shard::effect::{MessagePage, Reply};
 use crate::shard::stream::{StreamAnswer, StreamRequest};
 
@@ -64,6 +64,8 @@ pub enum Operation {
     Unbind(Bind),
     /// Creates the internal queues for the vhost's MQTT sessions and retained messages.
     DeclareMqttStores,
+    /// Rewrites a queue's row, so that the operations that its earlier version guards fail.
+    FenceQueue(QueueId),
 }
 
 impl Operation {
@@ -81,6 +83,7 @@ impl Operation {
             Self::DeclareQueue(_)
             | Self::DeclareExchange(_)
             | Self::DeclareMqttStores
+            | Self::FenceQueue(_)
             | Self::ListMessages { .. }
             | Self::StreamRequest { .. } => {
                 return None;

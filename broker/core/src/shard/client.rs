@@ -20,6 +20,7 @@ use warren_cluster_core::send_buffer::SendBuffer;
 use crate::ids::{Holder, QueueId, SessionId, Token};
 use crate::shard::effect::{Delivered, Effect, Refusal, Reply};
 use crate::shard::input::{Attach, Claim, ClaimedHolder, Input, Settle, Verdict, Window};
+use crate::shard::mqtt::MqttRequest;
 use crate::shard::mqtt::client::Connecting;
 use crate::shard::small_map::SmallMap;
 use crate::shard::wire;
@@ -151,9 +152,36 @@ impl QueueClient {
     fn send_mqtt(&mut self, mut input: Input) -> Input {
         if let Input::Mqtt(request) = &mut input {
             self.connecting.send(request);
-            self.remember_request(request.owner.session, request.token, &input);
+            let (session, token) = (request.owner.session, request.token);
+            let has_ended = matches!(request.request, MqttRequest::Disconnect { .. });
+            if !has_ended || self.forget_mqtt_queries(session) {
+                self.remember_request(session, token, &input);
+            }
         }
         input
+    }
+
+    /// Drops an ended connection's requests that change nothing, because clients keep reconnecting
+    /// while a shard has no leader. Returns whether the connection may own a session.
+    fn forget_mqtt_queries(&mut self, session: SessionId) -> bool {
+        let (range, mut may_own) = ((session, Token(0))..=(session, Token(u64::MAX)), true);
+        let tokens = self.asked.range(range).filter_map(|(key, number)| {
+            let Some(Input::Mqtt(input)) = self.requests.get(number) else {
+                return None;
+            };
+            match &input.request {
+                MqttRequest::Connect(it) if it.ticket == 0 => may_own = false,
+                MqttRequest::Describe
+                | MqttRequest::Flush { .. }
+                | MqttRequest::ReadRetained { .. } => {}
+                _ => return None,
+            }
+            Some(key.1)
+        });
+        for token in Vec::from_iter(tokens) {
+            self.take_request(session, token);
+        }
+        may_own
     }
 
     fn take_request(&mut self, session: SessionId, token: Token) -> Option<Input> {

@@ -72,7 +72,8 @@ pub enum WhenFull {
     Discard = 4,
     /// Refuses a dead letter, which its source sends again.
     Wait = 8,
-    /// Accepts a dead letter that cannot wait, because its source queue is being deleted.
+    /// Accepts a dead letter that cannot wait, because its source queue is being deleted or an
+    /// MQTT store is stalled.
     Exceed = 12,
 }
 

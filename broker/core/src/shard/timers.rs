@@ -213,6 +213,7 @@ impl Shard {
             let is_late = due.is_some_and(|due| due.plus_millis(LATE_MILLIS) < now.mono);
             match self.slots.get(queue).filter(|_| is_late) {
                 Some(slot) => self.leader.timers.renew_expiry(slot, now),
+                None if self.expires_with_session(queue) => {}
                 None => self.close_if_unused(queue, context),
             }
         }

@@ -142,6 +142,7 @@ impl Topology {
             deduplication: sources.deduplication(),
             stream: None,
             mqtt_store: None,
+            expires_with_session: false,
         }
     }
 }

@@ -23,10 +23,16 @@ impl Topology {
         }
         let store = queue.mqtt_store();
         options.mqtt_store = store.map(|it| StoreOptions::new(it, &self.mqtt_limits));
+        let is_session = mqtt::client_of(&queue.name).is_some();
+        if is_session && let Some(expires) = queue.row.arguments.get("x-expires") {
+            // RabbitMQ stores the session expiry in this argument, and a later CONNECT replaces it.
+            options.expires_with_session =
+                expires.as_i64().map(i64::unsigned_abs) == options.expires;
+        }
         if !queue.is_declared_by_mqtt() {
             return;
         }
-        let is_session = mqtt::client_of(&queue.name).is_some();
+
         if is_session {
             // MQTT requires that unacknowledged messages are resent in their original order,
             // however often the client reconnects.

@@ -9,6 +9,7 @@ use warren_broker_core::definitions::{NodeIncarnation, Store};
 use warren_broker_core::dispatch::work::Work;
 use warren_broker_core::node::NODE;
 use warren_broker_core::operations::incarnations::{self, Next, OutageCheck, UnreachableNodes};
+use warren_broker_core::operations::mqtt_leftovers::{GRACE_MILLIS, MqttLeftovers};
 use warren_broker_core::operations::orphans;
 use warren_cluster_core::ids::{Incarnation, NodeId, ShardId};
 use warren_cluster_core::inbox::Input;
@@ -176,6 +177,7 @@ pub async fn renew(broker: &Arc<Broker>) {
 /// Deletes obsolete rows. On the leader of the definitions, it also fences nodes that stay down.
 pub async fn watch(broker: Arc<Broker>) {
     let mut gone = UnreachableNodes::default();
+    let mut leftovers = MqttLeftovers::default();
     loop {
         tokio::time::sleep(warren_cluster::until_next_poll()).await;
         let mut work = Work::default();
@@ -184,6 +186,9 @@ pub async fn watch(broker: Arc<Broker>) {
         let is_in_step = |node| broker.lane().has_exchanged_rows_with(node);
         let knows_all = leads_definitions && incarnations::knows_all(&topology, here, is_in_step);
         orphans::sweep(&topology, leads_definitions, knows_all, &mut work);
+        if knows_all {
+            leftovers.step(&topology, broker.now(), GRACE_MILLIS, &mut work);
+        }
         broker.submit(NODE, &mut work);
         if !leads_definitions {
             gone.forget();

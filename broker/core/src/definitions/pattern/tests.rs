@@ -97,3 +97,17 @@ fn unicode_tables_are_refused_until_all_nodes_have_them() {
         assert_eq!(Pattern::new(source).check(2), Ok(()), "{source}");
     }
 }
+
+#[test]
+fn topic_permission_matches_the_same_names_without_an_automaton() {
+    let literal = ["^", r"^a\.", r"^a\..*", r"^a-\-", "^ä", r"^a\\.*"];
+    let other = ["", "a", "^a.", r"^a\.*", "^a|b", "^a$", "^ab?", r"^a\d"];
+    for source in literal.iter().chain(&other) {
+        assert_eq!(literal_prefix(source).is_some(), literal.contains(source));
+        for name in ["", "a", "a.", "a.b", "ba.", "ab", "a--", "a1", "ä", r"a\"] {
+            let [short, full] =
+                [Pattern::of_topics, Pattern::new].map(|new| new(source).matches(name.as_bytes()));
+            assert_eq!(short, full, "{source} {name}");
+        }
+    }
+}

@@ -87,6 +87,18 @@ impl Endpoint {
         }
     }
 
+    /// Whether a refused batch was for the transient queues of an unreachable node. Those queues
+    /// are deleted once [`Self::has_missed`] is false. Otherwise [`Self::check_missed`] fails.
+    pub(crate) fn await_fence(&mut self, batch: u64, cx: &StepContext<'_, '_>) -> bool {
+        let host = self.publisher.unconfirmed(batch).and_then(|it| it.0.host());
+        let lost = host.filter(|it| *it != cx.env.home.node && !cx.env.replies.reaches(*it));
+        lost.map(|node| self.missed(node, cx)).is_some()
+    }
+
+    pub(crate) fn has_missed(&self) -> bool {
+        !self.missed.is_empty()
+    }
+
     /// Checks whether the nodes that missed publishes have survived.
     ///
     /// # Errors

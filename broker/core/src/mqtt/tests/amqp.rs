@@ -6,6 +6,7 @@ use warren_protocol::{
 };
 
 use super::rig::*;
+use crate::definitions::{BindingKey, DestinationKind};
 use crate::session::tests::discards::consume;
 use crate::session::tests::world::{publish_frames, short};
 
@@ -106,6 +107,7 @@ fn mqtt_subscriber_gets_the_amqp_values_that_mqtt_can_carry() {
     let client = rig.subscriber(clean(V5, "c"), "a/+", 2);
     let headers = FieldTable::new()
         .with("n", 7)
+        .with("lines", "a\nb")
         .with("nul", "a\0")
         .with("binary", FieldValue::LongStr(vec![0xff]))
         .with("table", FieldTable::new())
@@ -210,4 +212,51 @@ fn group_does_not_take_the_messages_of_another_queue_with_its_name() {
     rig.subscribe(client, "$share/g/t", 1);
     rig.expect(client, &["SUBACK [83]", "DISCONNECT 0x83", "closed"]);
     assert_eq!(levels(&rig.world, name).ready, 1);
+}
+
+#[test]
+fn message_that_arrives_through_an_exchange_binding_is_delivered() {
+    let mut rig = Rig::new();
+    let client = rig.subscriber(persistent("c"), "t", 1);
+    let member = rig.subscriber(clean(V5, "m"), "$share/g/t", 1);
+    let binding = BindingKey {
+        vhost: "/",
+        source: b"amq.topic",
+        destination: b"amq.fanout",
+        destination_kind: DestinationKind::Exchange,
+        routing_key: b"alerts.#",
+        arguments: FieldTable::new(),
+    };
+    rig.world.put(binding.encode(), BindingKey::value());
+    rig.world.bind("amq.fanout", "mqtt-subscription-cqos1", "");
+    rig.world.bind("amq.fanout", "mqtt-share-g/t", "");
+    rig.inject(&[message("alerts/fire", "x", 0)]);
+    rig.expect(client, &["alerts/fire=x"]);
+    rig.expect(member, &["alerts/fire=x"]);
+}
+
+#[test]
+fn binding_from_rabbitmq_keeps_its_subscription_options() {
+    let mut rig = Rig::new();
+    rig.subscriber(persistent("c"), "other", 1);
+    let options = FieldTable::new()
+        .with("id", 7)
+        .with("no-local", true)
+        .with("retain-as-published", true);
+    let binding = BindingKey {
+        vhost: "/",
+        source: b"amq.topic",
+        destination: b"mqtt-subscription-cqos1",
+        destination_kind: DestinationKind::Queue,
+        routing_key: b"t",
+        arguments: FieldTable::new().with("x-mqtt-subscription-opts", options),
+    };
+    rig.world.put(binding.encode(), BindingKey::value());
+    let client = rig.open(persistent("c"));
+    rig.publish(client, message("t", "own", 0));
+    rig.inject(&[retained("t", "x", 0)]);
+    rig.expect(
+        client,
+        &["CONNACK present", "t=x retain [SubscriptionId(7)]"],
+    );
 }

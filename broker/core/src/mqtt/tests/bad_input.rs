@@ -60,18 +60,18 @@ fn violation_is_reported_with_its_reason_code() {
 }
 
 #[test]
-fn long_topic_is_refused_in_the_acknowledgement_or_by_closing() {
+fn long_retained_or_deep_topic_is_refused_in_the_acknowledgement_or_by_closing() {
     let (mut rig, topic) = (Rig::new(), "t".repeat(256));
     let client = rig.subscriber(clean(V5, "c"), &topic[1..], 0);
-    rig.publish(client, message(&topic, "x", 1));
+    rig.publish(client, retained(&topic, "x", 1));
     rig.publish(client, message(&topic[1..], "y", 0));
     rig.expect(client, &["PUBACK #1 0x90", &format!("{}=y", &topic[1..])]);
     let old = rig.connect(clean(V311, "old"));
-    rig.publish(old, message(&topic, "x", 1));
+    rig.publish(old, message(&"/".repeat(256), "x", 1));
     rig.expect(old, &["closed"]);
     assert!(
         rig.failure(old)
-            .ends_with("the topic name is longer than 255 bytes")
+            .ends_with("the topic name has more than 256 levels")
     );
 }
 
@@ -115,4 +115,22 @@ fn unknown_packet_identifiers_do_not_close_the_connection() {
         rig.send(client, packet(Ack::success(7)));
     }
     rig.expect(client, &["PUBREL #7 0x92", "PUBCOMP #7 0x92"]);
+}
+
+#[test]
+fn characters_that_could_disconnect_a_subscriber_are_refused() {
+    let mut rig = Rig::new();
+    let client = rig.subscriber(clean(V5, "c"), "#", 0);
+    for text in ["a\n", "\u{7f}", "\u{9f}", "\u{fdd0}", "\u{1ffff}"] {
+        let properties = properties(&[Property::User("k", text)]);
+        rig.publish(client, message(text, "x", 1));
+        rig.publish(
+            client,
+            Publish {
+                properties,
+                ..message("t", "x", 1)
+            },
+        );
+        rig.expect(client, &["PUBACK #1 0x90", "PUBACK #1 0x83"]);
+    }
 }

@@ -28,7 +28,7 @@ fn connack_announces_limits_and_an_assigned_identifier() {
     let client = rig.open(clean_with("", &[Property::SessionExpiry(u32::MAX)]));
     let bytes = rig.world.raw(client);
     let connack = format!("{:?}", mqtt::parse(&bytes, V5, 100));
-    let expected = "[ReceiveMaximum(16384), MaximumPacketSize(16777216), TopicAliasMaximum(16), \
+    let expected = "[ReceiveMaximum(8192), MaximumPacketSize(16777216), TopicAliasMaximum(16), \
                     SessionExpiry(86400), AssignedClientId(";
     assert!(connack.contains(expected), "{connack}");
     rig.connect(clean(V311, ""));

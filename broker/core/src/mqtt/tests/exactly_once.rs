@@ -149,7 +149,7 @@ fn delivery_counts_towards_the_receive_maximum_until_pubcomp() {
 fn too_many_unreleased_publishes_close_the_connection() {
     let (mut rig, mut bytes) = (Rig::new(), Vec::new());
     let client = rig.connect(clean(V5, "c"));
-    for id in 1..=16_385 {
+    for id in 1..=8193 {
         Packet::Publish(Publish {
             id,
             ..message("t", "", 2)
@@ -157,10 +157,7 @@ fn too_many_unreleased_publishes_close_the_connection() {
         .encode(V5, &mut bytes);
     }
     rig.world.bytes(client, &bytes);
-    assert_eq!(
-        rig.received(client)[16_384..],
-        ["DISCONNECT 0x93", "closed"]
-    );
+    assert_eq!(rig.received(client)[8192..], ["DISCONNECT 0x93", "closed"]);
 }
 
 #[test]

@@ -5,6 +5,7 @@ mod bad_input;
 mod connecting;
 mod delivering;
 mod exactly_once;
+mod imported;
 mod permissions;
 mod publishing;
 mod retained;

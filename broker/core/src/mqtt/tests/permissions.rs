@@ -1,7 +1,11 @@
 //! Permissions for publishes, wills, subscriptions and the sessions of other users.
 
+use warren_cluster_core::rows::{Transaction, Write};
+
 use super::rig::*;
-use crate::definitions::{TopicPermissionKey, TopicPermissionRow};
+use crate::definitions::{
+    PermissionKey, PermissionRow, TopicPermissionKey, TopicPermissionRow, UserKey,
+};
 use crate::dispatch::work::Item;
 use crate::session::tests::world::publish_frames;
 
@@ -160,4 +164,84 @@ fn will_is_cancelled_if_its_permission_is_removed() {
     allow_topics(&mut rig, "^d2");
     rig.expect(client, &["DISCONNECT 0x87", "closed"]);
     rig.expect(watcher, &[]);
+}
+
+#[test]
+fn delayed_will_is_published_only_if_its_user_still_has_the_permission() {
+    for (pattern, wills) in [("^{client_id}", &["d1/state="][..]), ("^d2", &[])] {
+        let mut rig = rig();
+        let watcher = rig.subscriber(clean(V5, "w"), "#", 0);
+        let will = Some(Will {
+            topic: "d1/state",
+            properties: properties(&[Property::WillDelay(5)]),
+            ..Will::default()
+        });
+        let client = rig.connect(Connect {
+            will,
+            ..as_user("device", persistent("d1"))
+        });
+        rig.world.disconnect(client);
+        rig.expect(watcher, &[]);
+        allow_topics(&mut rig, pattern);
+        rig.world.wait_ms(5000);
+        rig.expect(watcher, wills);
+    }
+}
+
+#[test]
+fn will_of_a_deleted_user_is_cancelled() {
+    let mut rig = rig();
+    let watcher = rig.subscriber(clean(V5, "w"), "#", 0);
+    let will = Some(Will {
+        topic: "d1/state",
+        ..Will::default()
+    });
+    let client = rig.connect(Connect {
+        will,
+        ..as_user("device", clean(V5, "d1"))
+    });
+    let rows = [
+        UserKey { name: "device" }.encode(),
+        PermissionKey {
+            user: "device",
+            vhost: "/",
+        }
+        .encode(),
+    ];
+    rig.world.transact(&Transaction {
+        preconditions: Vec::new(),
+        writes: rows.map(|row| Write::Delete { row }).into(),
+    });
+    assert!(rig.world.session(client).is_finished());
+    rig.expect(watcher, &[]);
+}
+
+#[test]
+fn read_permission_does_not_allow_taking_a_session() {
+    let mut rig = rig();
+    rig.subscriber(persistent("d1"), "d1/t", 1);
+    let row = PermissionRow {
+        configure: String::new(),
+        write: String::new(),
+        read: ".*".to_owned(),
+    };
+    rig.world.put(
+        PermissionKey {
+            user: "device",
+            vhost: "/",
+        }
+        .encode(),
+        row.encode(),
+    );
+    rig.expect_refusal(as_user("device", persistent("d1")), 0x87);
+}
+
+#[test]
+fn topic_permission_applies_to_the_whole_of_a_long_topic() {
+    let (mut rig, level) = (rig(), "a".repeat(300));
+    allow_topics(&mut rig, "^a+$");
+    let client = rig.connect(as_user("device", clean(V5, "d1")));
+    rig.publish(client, message(&level, "x", 1));
+    rig.publish(client, message(&format!("{level}/b"), "x", 1));
+    rig.expect(client, &["PUBACK #1 0x10", "DISCONNECT 0x87", "closed"]);
 }

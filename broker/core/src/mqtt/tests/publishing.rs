@@ -1,5 +1,7 @@
 //! PUBLISH from a client: acknowledgements, order, aliases and flow control.
 
+use warren_cluster_core::ids::{NodeId, ShardId};
+
 use super::rig::*;
 
 #[test]
@@ -145,4 +147,41 @@ fn stored_properties_beyond_one_frame_count_towards_the_message_size() {
         );
     }
     rig.expect(client, &["PUBACK #1 0x10", "DISCONNECT 0x95", "closed"]);
+}
+
+#[test]
+fn publish_to_a_transient_queue_of_a_lost_node_is_acknowledged_only_if_that_node_is_fenced() {
+    for (is_fenced, expected) in [(true, "PUBACK #1"), (false, "closed")] {
+        let (mut rig, node) = (Rig::new(), NodeId(5));
+        rig.world.incarnations(node, false);
+        rig.world.queue("far", ShardId::queues_of(node).0);
+        rig.world.bind("amq.topic", "far", "t");
+        let client = rig.connect(clean(V311, "c"));
+        rig.world.lose(node);
+        rig.world.lane.refuse = true;
+        rig.publish(client, message("t", "x", 1));
+        rig.world.wait_ms(6000);
+        rig.expect(client, &[]);
+        match is_fenced {
+            true => rig.world.incarnations(node, true),
+            false => rig.world.lose(NodeId(6)),
+        }
+        (0..2).for_each(|_| rig.world.wait_ms(6000));
+        rig.expect(client, &[expected]);
+    }
+}
+
+#[test]
+fn store_that_does_not_forward_pauses_a_connection_for_a_limited_time() {
+    let mut rig = Rig::new();
+    let client = rig.connect(clean(V5, "c"));
+    rig.world.hold = true;
+    rig.publish(client, retained("t", "x", 1));
+    let (session, batch) = rig.world.waiting.pop_front().expect("a batch");
+    rig.world.item(session, batch);
+    rig.subscribe(client, "t", 0);
+    rig.world.wait_ms(59_000);
+    rig.expect(client, &[]);
+    rig.world.wait_ms(1000);
+    rig.expect(client, &["DISCONNECT 0x97", "closed"]);
 }

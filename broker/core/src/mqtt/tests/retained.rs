@@ -1,5 +1,7 @@
 //! Retained messages: wildcards, options, paging and their order with live messages.
 
+use std::cell::Cell;
+
 use super::rig::*;
 use crate::definitions::mqtt::MqttLimits;
 
@@ -143,5 +145,55 @@ fn publish_above_the_quota_is_counted_once() {
         let client = rig.connect(clean(V5, "c"));
         rig.publish(client, retained("t", "large", level));
         assert_eq!(discards(&mut rig.world, client), [(reason, 1)]);
+    }
+}
+
+#[test]
+fn resumed_session_continues_with_its_unsent_retained_messages() {
+    let mut rig = Rig::new();
+    rig.inject(&["a", "b/1", "b/2", "c", "d"].map(|it| retained(it, "x", 1)));
+    rig.options.prefetch = 1;
+    let client = rig.connect(persistent("c"));
+    rig.subscribe_with(
+        client,
+        &["a", "b/+", "c", "d"].map(|it| (it, qos(1).into())),
+        &[],
+    );
+    rig.unsubscribe(client, &["d"]);
+    rig.puback(client, 61441);
+    rig.options.prefetch = 10;
+    let client = rig.open(persistent("c"));
+    rig.expect(
+        client,
+        &[
+            "CONNACK present",
+            "b/1=x q1 #61442 dup retain",
+            "b/2=x q1 #61441 retain",
+            "c=x q1 #61443 retain",
+        ],
+    );
+    (61441..=61443).for_each(|id| rig.puback(client, id));
+    let client = rig.open(persistent("c"));
+    rig.expect(client, &["CONNACK present"]);
+}
+
+#[test]
+fn waiting_retained_message_expires_only_if_its_store_agrees() {
+    thread_local!(static MILLIS: Cell<u64> = const { Cell::new(0) });
+    for (waited, next) in [(3000, "c"), (0, "b")] {
+        MILLIS.set(1000);
+        let mut rig = Rig::new();
+        rig.options.prefetch = 1;
+        rig.world.endpoint_options().clock = || MILLIS.get();
+        let mut publishes = ["a", "b", "c"].map(|it| retained(it, "x", 1));
+        publishes[1].properties = properties(&[Property::MessageExpiry(1)]);
+        rig.inject(&publishes);
+        let client = rig.connect(clean(V311, "c"));
+        rig.subscribe(client, "+", 1);
+        rig.expect(client, &["SUBACK [1]", "a=x q1 #61441 retain"]);
+        MILLIS.set(4000);
+        rig.world.wait_ms(waited);
+        rig.puback(client, 61441);
+        rig.expect(client, &[&format!("{next}=x q1 #61442 retain")]);
     }
 }

@@ -4,6 +4,7 @@ use proptest::prelude::*;
 use warren_protocol::mqtt::topic;
 
 use super::rig::*;
+use crate::dispatch::work::Item;
 use crate::mqtt::subscriptions::{Subscription, SubscriptionTable};
 
 #[test]
@@ -194,17 +195,95 @@ fn group_keeps_messages_until_its_last_member_leaves() {
     assert_eq!(discards(&mut rig.world, resumed), []);
 }
 
+/// Sends a packet, and delays its first change of definitions until the world is released.
+fn delay_definitions(rig: &mut Rig, send: impl FnOnce(&mut Rig)) {
+    rig.world.hold = true;
+    send(rig);
+    while !matches!(rig.world.waiting[0].1, Item::Transact { .. }) {
+        let (session, item) = rig.world.waiting.pop_front().expect("an item");
+        rig.world.item(session, item);
+    }
+    rig.world.hold = false;
+}
+
 #[test]
-fn subscription_that_commits_after_a_takeover_applies_to_the_new_connection() {
+fn late_unsubscribe_of_the_previous_connection_keeps_a_renewed_subscription() {
+    for (filter, clean_start) in [("t", false), ("t", true), ("$share/g/t", false)] {
+        let mut rig = Rig::new();
+        let old = rig.subscriber(persistent("c"), filter, 1);
+        delay_definitions(&mut rig, |rig| rig.unsubscribe(old, &[filter]));
+        let new = rig.open(Connect {
+            clean_start,
+            ..persistent("c")
+        });
+        rig.subscribe(new, filter, 1);
+        assert_eq!(rig.received(new)[1..], ["SUBACK [1]"]);
+        rig.world.release();
+        rig.inject(&[message("t", "x", 0)]);
+        rig.expect(new, &["t=x"]);
+        assert!(rig.world.session(old).is_over());
+    }
+}
+
+#[test]
+fn late_subscribe_of_the_previous_connection_has_no_effect() {
     let mut rig = Rig::new();
     let old = rig.subscriber(persistent("c"), "t", 1);
-    rig.world.hold = true;
-    rig.subscribe(old, "late", 0);
-    rig.world.hold = false;
-    let new = rig.open(persistent("c"));
+    delay_definitions(&mut rig, |rig| rig.subscribe(old, "t", 0));
+    rig.open(persistent("c"));
     rig.world.release();
-    rig.inject(&[message("late", "x", 1)]);
-    rig.expect(new, &["CONNACK present", "late=x"]);
+    assert_eq!(rig.queues_and_bindings(), (1, 1));
+    let new = rig.open(persistent("c"));
+    rig.inject(&[message("t", "x", 1)]);
+    rig.expect(new, &["CONNACK present", "t=x q1 #1"]);
+}
+
+#[test]
+fn binding_from_an_operator_becomes_a_subscription_of_a_connected_client() {
+    let mut rig = Rig::new();
+    let client = rig.subscriber(persistent("c"), "t", 1);
+    rig.world
+        .bind("amq.topic", "mqtt-subscription-cqos1", "a.*");
+    rig.inject(&[message("a/b", "x", 1)]);
+    rig.expect(client, &["a/b=x q1 #1"]);
+}
+
+#[test]
+fn unacknowledged_delivery_is_resent_after_unsubscribe() {
+    let mut rig = Rig::new();
+    let client = rig.subscriber(persistent("c"), "t", 1);
+    rig.subscribe(client, "other", 0);
+    rig.inject(&[message("t", "x", 2)]);
+    rig.unsubscribe(client, &["t"]);
+    let client = rig.open(persistent("c"));
+    rig.expect(client, &["CONNACK present", "t=x q1 #1 dup"]);
+}
+
+#[test]
+fn redelivered_message_that_only_its_routing_key_matches_is_not_sent() {
+    let mut rig = Rig::new();
+    rig.options.prefetch = 1;
+    rig.subscriber(persistent("c"), "#", 1);
+    rig.inject(&["a", "b", "$SYS"].map(|topic| message(topic, "x", 1)));
+    rig.options.prefetch = 3;
+    let client = rig.open(persistent("c"));
+    rig.expect(
+        client,
+        &["CONNACK present", "a=x q1 #1 dup", "b=x q1 #2 dup"],
+    );
+}
+
+#[test]
+fn topic_above_the_length_of_a_routing_key_matches_by_all_its_levels() {
+    let (mut rig, topic) = (Rig::new(), format!("a/{}/end", "ä".repeat(32_764)));
+    let whole = rig.subscriber(clean(V5, "whole"), "a/+/end", 0);
+    let others = ["a/+", "$share/g/a/+"].map(|it| rig.subscriber(clean(V5, it), it, 0));
+    let publisher = rig.connect(persistent("p"));
+    for level in [0, 2] {
+        rig.publish(publisher, message(&topic, "x", level));
+        assert!(rig.received(whole) == [format!("{topic}=x")]);
+        assert!(others.iter().all(|it| rig.received(*it).is_empty()));
+    }
 }
 
 #[test]
@@ -215,8 +294,7 @@ fn close_during_subscribe_leaves_nothing_after_the_session_has_expired() {
         if has_queue {
             rig.subscribe(client, "t", 1);
         }
-        rig.world.hold = true;
-        rig.subscribe(client, "$share/g/t", 1);
+        delay_definitions(&mut rig, |rig| rig.subscribe(client, "$share/g/t", 1));
         rig.world.disconnect(client);
         rig.world.release();
         assert_eq!(rig.queues_and_bindings().0, 1);

@@ -1,5 +1,7 @@
 //! Tests the placement of MQTT's queues, and the lifetime of shared subscriptions.
 
+use warren_cluster_core::ids::Instant;
+
 use super::*;
 use crate::definitions::mqtt::{MARKER, MQTT_SINCE, MqttLimits, StoreName};
 
@@ -87,4 +89,32 @@ fn queues_that_only_have_the_names_of_mqtt_are_neither_limited_nor_deleted() {
     let topology = &world.topology;
     let limits = topology.queues().map(|it| topology.options(it).max_length);
     assert_eq!(Vec::from_iter(limits), [None, None]);
+}
+
+#[test]
+fn unbound_group_and_session_queue_are_cleaned_up_after_the_grace_period() {
+    let mut world = upgraded();
+    let unmarked = queue("mqtt-subscription-bqos1", true, false);
+    for operation in [
+        Operation::DeclareMqttStores,
+        members(),
+        marked("mqtt-subscription-aqos1"),
+        unmarked,
+    ] {
+        world.run(1, operation).expect("is declared");
+    }
+    let (mut leftovers, mut work) = (mqtt_leftovers::MqttLeftovers::default(), Work::default());
+    let states = [0, 9, 10].map(|millis| {
+        leftovers.step(
+            &world.topology,
+            Instant(0).plus_millis(millis),
+            10,
+            &mut work,
+        );
+        world.carry_out(&mut work);
+        declared(world.run(1, marked(&format!("mqtt-subscription-{millis}qos1"))));
+        let offers = world.asked.iter().filter(|it| matches!(it, Input::Mqtt(_)));
+        (world.has_exchange(SHARE), offers.count())
+    });
+    assert_eq!(states, [(true, 0), (true, 0), (false, 1)]);
 }

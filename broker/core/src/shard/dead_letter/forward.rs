@@ -55,6 +55,8 @@ pub(super) struct TargetSender {
     reduced: Option<usize>,
     /// Dead letters up to this number may exceed the queue's limit.
     exceed_upto: u64,
+    /// An MQTT store waits for this target, and all its other subscribers wait with it.
+    blocks_store: bool,
     /// The end of the pause in which nothing is sent to the target.
     again: Option<Instant>,
     refusals: u32,
@@ -167,6 +169,21 @@ impl Forwarding {
         };
         let target = to.iter().map(|it| it.0).find(blocks)?;
         self.senders.get_mut(&target)
+    }
+
+    /// Whether an MQTT store must wait for one of these targets. A full queue then takes its
+    /// backlog beyond its limit, because the store would otherwise wait indefinitely.
+    pub(super) fn blocks_store(&mut self, to: &[(Target, Vec<QueueId>)], letters: &Outbox) -> bool {
+        let mut blocks = false;
+        for (target, _) in to.iter().filter(|_| letters.bytes() >= CROWDED_BYTES / 2) {
+            if let Some(sender) = self.senders.get_mut(target)
+                && sender.is_blocked()
+                && letters.count(*target) >= backlog(letters)
+            {
+                (sender.blocks_store, blocks) = (true, true);
+            }
+        }
+        blocks
     }
 
     /// Releases parked messages for routing if their target has few dead letters left.
@@ -290,7 +307,11 @@ impl Forwarding {
         context: &mut Context<'_, Effect>,
     ) {
         if to.limited.is_some() && sender.refusals > 0 {
-            sender.exceed_upto = self.last_of_deleted_queue(to, source);
+            let newest = source.outbox.for_target(to, 0).next_back();
+            sender.exceed_upto = match newest.filter(|_| std::mem::take(&mut sender.blocks_store)) {
+                Some((number, _)) => number,
+                None => self.last_of_deleted_queue(to, source),
+            };
         }
         let when_full = match to.limited {
             None => WhenFull::Refuse,

@@ -269,7 +269,14 @@ impl Forwarding {
         for run in self.unroutable.over(queue, message.0) {
             self.note_dead(Urgency::Dead, queue, run);
         }
-        if can_wait && let Some(sender) = self.blocking_sender(to, released_by, source.outbox) {
+        let is_store = slot.queue.store_options().is_some();
+        if can_wait && is_store && self.blocks_store(to, source.outbox) {
+            return self.suspend_store(queue, message, context.now.mono);
+        }
+        if can_wait
+            && !is_store
+            && let Some(sender) = self.blocking_sender(to, released_by, source.outbox)
+        {
             sender
                 .parked
                 .push(Urgency::Dead, queue, (message.0, message.0));
@@ -311,8 +318,8 @@ impl Forwarding {
 fn count_lost_copies(queue: &Queue, dropped: u32, counters: &mut Counters) {
     let (reason, count) = match (queue.store_options(), Urgency::of(queue), dropped) {
         // A retained message without subscribers is still stored.
-        (Some(StoreOptions::Retained { .. }), ..) => return,
-        (Some(StoreOptions::Sessions { .. }), ..) => {
+        (Some(StoreOptions::Retained { .. }), _, 0) => return,
+        (Some(_), ..) => {
             counters.totals.discards[Discard::Unroutable] += 1;
             return;
         }

@@ -43,6 +43,8 @@ const AGAIN_MILLIS: u64 = 5;
 const STEP_TOPICS: usize = 4096;
 /// The cost of starting a page, in examined topics.
 const PAGE_COST: usize = 8;
+/// The number of waiting flushes per client id. Each connection can leave one behind.
+const FLUSHES_MAX: usize = 4;
 /// On a full disk, subscribers must still connect to drain their queues. Only wills above this size
 /// are refused then.
 const FULL_DISK_WILL_BYTES: usize = 4096;
@@ -250,6 +252,11 @@ impl Shard {
                 return self.check_flush(awaited, input, context);
             }
             MqttRequest::Watch => Some(MqttReply::Ended(EndReason::Lost)),
+            MqttRequest::Adopt { queue, .. }
+                if !is_owner && self.mqtt.queues.contains_key(queue) =>
+            {
+                Some(MqttReply::Ended(EndReason::Lost))
+            }
             MqttRequest::Describe => {
                 let state = self
                     .mqtt
@@ -321,6 +328,18 @@ impl Shard {
             }
             Some(_) if self.mqtt.is_forwarding(publisher, end) => {
                 let flushes = self.leader.mqtt.flushes.entry(publisher).or_default();
+                let of_client = |it: &(u64, MqttInput)| it.1.request == input.request;
+                if flushes.iter().filter(|it| of_client(it)).count() >= FLUSHES_MAX
+                    && let Some(at) = flushes.iter().position(of_client)
+                {
+                    let (_, oldest) = flushes.remove(at);
+                    reply_to(
+                        oldest.owner,
+                        oldest.token,
+                        MqttReply::Ended(EndReason::Lost),
+                        context,
+                    );
+                }
                 return flushes.push((end, input));
             }
             Some(_) => MqttReply::Done,
@@ -365,6 +384,12 @@ impl Shard {
             cancel(queue, holder, context);
             self.on_holder_removed(queue, holder, false, context);
         }
+    }
+
+    /// Whether the expiry interval of an MQTT session replaces the queue's `x-expires`.
+    pub(in crate::shard) fn expires_with_session(&self, queue: QueueId) -> bool {
+        let options = self.open_queue(queue).and_then(|it| it.options.as_ref());
+        options.is_some_and(|it| it.expires_with_session) && self.mqtt.queues.contains_key(&queue)
     }
 
     /// Whether the queue belongs to an MQTT session that another connection owns.

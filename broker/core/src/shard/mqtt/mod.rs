@@ -31,17 +31,17 @@ use super::queue::Queue;
 use super::queue::store::Entry;
 use crate::definitions::mqtt::StoreOptions;
 use crate::ids::QueueId;
+use crate::message::MessageParts;
 use crate::message::native::MqttPart;
-use crate::message::{self, MessageParts};
 
-pub use super::queue::store::{Owner, RetainedDelivery};
+pub use super::queue::store::{Owner, RetainedDelivery, UnsentRetained};
 pub(crate) use command::encode_publish;
 pub(super) use index::MqttIndex;
 pub use leader::LOST_MILLIS;
 pub(super) use leader::MqttLeader;
 pub use request::{
     ConnectRequest, Connected, EndReason, INCOMING_MAX, MqttInput, MqttReply, MqttRequest,
-    OUTGOING_MAX, PacketStep, RETAINED_MAX, SessionRecord, Will,
+    OUTGOING_MAX, PacketStep, RETAINED_MAX, SessionRecord, UNSENT_FILTERS_MAX, Will,
 };
 
 /// A store and the id of one of its messages.
@@ -96,7 +96,8 @@ impl Shard {
     ) -> Option<Address> {
         let (id, epoch) = (self.open_queue(store)?.next, self.saving.epoch());
         let queue = self.store_to_change((store, id), context)?;
-        let lengths = (message.bytes.len() as u32, message::head_len(message.bytes));
+        // Without a head, topics and properties count towards the quota too.
+        let lengths = (message.bytes.len() as u32, 0);
         queue.enqueue(
             message.place,
             lengths,
@@ -174,9 +175,9 @@ impl Shard {
         let (store, bytes) = (restore.queue, restore.message);
         let message = Logged { bytes, place };
         match options {
-            _ if restore.state.death.is_some() => {
-                self.append_and_forward(store, (message, now), context);
-            }
+            // A message in transit was not acknowledged when the backup began. Publishing it now
+            // could duplicate it, or replace a newer retained value.
+            _ if restore.state.death.is_some() => {}
             StoreOptions::Sessions { .. } => self.restore_session(store, (message, now), context),
             StoreOptions::Retained { .. } => {
                 self.retain(store, message, (restore.state.expiry, true), context);

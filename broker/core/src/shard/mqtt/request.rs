@@ -2,17 +2,19 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::{Owner, RetainedDelivery};
+use super::{Owner, RetainedDelivery, UnsentRetained};
 use crate::ids::{MessageId, QueueId, Token};
 use crate::message::{MessageParts, native};
 
 /// The maximum number of a session's QoS 2 publishes that wait for PUBREL. Connections enforce this
-/// limit and the next two, so that a session fits into a chunk of a checkpoint.
-pub const INCOMING_MAX: usize = 16_384;
+/// limit and the next three, so that a session fits into a chunk of a checkpoint.
+pub const INCOMING_MAX: usize = 8192;
 /// The maximum number of a session's incomplete QoS 2 deliveries.
 pub const OUTGOING_MAX: usize = 1024;
 /// The maximum number of a session's unacknowledged retained messages.
 pub const RETAINED_MAX: usize = 60;
+/// The maximum number of filters in [`UnsentRetained`].
+pub const UNSENT_FILTERS_MAX: usize = 4096;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MqttInput {
@@ -72,7 +74,8 @@ pub struct Will {
     pub message: Bytes,
 }
 
-/// A step in the exchange with this packet id. At QoS 1, only retained messages have steps.
+/// A step in the exchange with this packet id, or in a change of subscriptions. At QoS 1, only
+/// retained messages have steps.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum PacketStep {
     /// The client has sent PUBREL for its publish.
@@ -85,6 +88,12 @@ pub enum PacketStep {
     Received(u16),
     /// The client has sent PUBCOMP or PUBACK.
     Completed(u16),
+    /// The connection is about to change the bindings of its queue (true), or has finished.
+    Rebinding(bool),
+    /// Replaces the session's unsent retained messages.
+    Unsent(UnsentRetained),
+    /// The retained messages for the filter with this hash are sent up to this topic.
+    SentUpTo(u32, Box<[u8]>),
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -123,6 +132,9 @@ pub struct Connected {
     pub outgoing: Vec<(u16, Option<MessageId>)>,
     /// The retained messages to resend, oldest first.
     pub retained: Vec<RetainedDelivery>,
+    pub unsent: UnsentRetained,
+    /// An earlier connection's change of the queue's bindings may still commit.
+    pub is_rebinding: bool,
     /// Messages of an earlier connection, such as its will, are still being forwarded.
     pub has_forwarded: bool,
 }

@@ -40,12 +40,12 @@ fn exceeds_quota(queue: &Queue, message: &[u8]) -> bool {
     let Some(StoreOptions::Retained { messages, bytes }) = queue.store_options() else {
         return false;
     };
-    let Some((topic, size @ 1..)) = retained(message) else {
+    let Some((topic, 1..)) = retained(message) else {
         return false;
     };
     let replaced = queue.store().and_then(|it| it.id_of(topic));
     let replaced = replaced.and_then(|id| queue.messages.get(id));
-    let growth = size.saturating_sub(replaced.map_or(0, MessageRef::body_len));
+    let growth = (message.len() as u64).saturating_sub(replaced.map_or(0, MessageRef::body_len));
     (replaced.is_none() && queue.messages.len() >= messages)
         || (growth > 0 && queue.bytes + growth > bytes)
 }

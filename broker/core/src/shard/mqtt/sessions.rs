@@ -235,6 +235,8 @@ impl Shard {
             incoming: session.incoming.iter().copied().collect(),
             outgoing: outgoing.iter().map(|it| (*it.0, queued(*it.1))).collect(),
             retained: session.retained.clone(),
+            unsent: session.unsent.as_deref().cloned().unwrap_or_default(),
+            is_rebinding: session.is_rebinding,
             has_forwarded: self.mqtt.is_forwarding(publisher, u64::MAX),
         }))
     }
@@ -254,6 +256,7 @@ impl Shard {
                 PacketStep::Sending(id, message) => {
                     session.outgoing.insert(id, message.map_or(0, |it| it.0));
                 }
+                PacketStep::SendingRetained(_) if broken!("mqtt_retained_not_logged") => {}
                 PacketStep::SendingRetained(ref delivery) => {
                     session.remove_retained(delivery.id);
                     session.retained.push(delivery.clone());
@@ -267,6 +270,15 @@ impl Shard {
                 PacketStep::Completed(id) => {
                     session.remove_retained(id);
                     session.outgoing.remove(&id);
+                }
+                PacketStep::Rebinding(has_begun) => session.is_rebinding = has_begun,
+                PacketStep::Unsent(ref unsent) => {
+                    session.unsent = (!unsent.filters.is_empty()).then(|| Box::new(unsent.clone()));
+                }
+                PacketStep::SentUpTo(filter, ref topic) => {
+                    if let Some(unsent) = &mut session.unsent {
+                        unsent.advance(filter, topic);
+                    }
                 }
             }
         }

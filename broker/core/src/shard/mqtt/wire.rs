@@ -9,7 +9,7 @@ use warren_cluster_core::send_buffer::SendBuffer;
 
 use super::{
     ConnectRequest, Connected, EndReason, MqttInput, MqttReply, MqttRequest, Owner, PacketStep,
-    RetainedDelivery, Will,
+    RetainedDelivery, UnsentRetained, Will,
 };
 use crate::ids::{MessageId, QueueId, Token};
 use crate::shard::wire::{flag, put_count, put_name as put_bytes};
@@ -28,6 +28,9 @@ const SENDING: u8 = 2;
 const RECEIVED: u8 = 3;
 const COMPLETED: u8 = 4;
 const SENDING_RETAINED: u8 = 5;
+const REBINDING: u8 = 6;
+const UNSENT: u8 = 7;
+const SENT_UP_TO: u8 = 8;
 
 const TICKET: u8 = 1;
 const CONNECTED: u8 = 2;
@@ -89,6 +92,16 @@ fn put_step(step: &PacketStep, out: &mut impl BufMut) {
         PacketStep::SendingRetained(ref delivery) => {
             out.put_u8(SENDING_RETAINED);
             return delivery.encode(out);
+        }
+        PacketStep::Rebinding(has_begun) => return out.put_slice(&[REBINDING, has_begun.into()]),
+        PacketStep::Unsent(ref unsent) => {
+            out.put_u8(UNSENT);
+            return unsent.encode(out);
+        }
+        PacketStep::SentUpTo(filter, ref topic) => {
+            out.put_u8(SENT_UP_TO);
+            out.put_u32_le(filter);
+            return put_bytes(topic, out);
         }
         PacketStep::Released(id) => (RELEASED, id),
         PacketStep::Sending(id, _) => (SENDING, id),
@@ -154,6 +167,9 @@ fn step(reader: &mut Reader<'_>) -> Result<PacketStep, Malformed> {
         SENDING_RETAINED => PacketStep::SendingRetained(RetainedDelivery::decode(reader)?),
         RECEIVED => PacketStep::Received(reader.u16()?),
         COMPLETED => PacketStep::Completed(reader.u16()?),
+        REBINDING => PacketStep::Rebinding(flag(reader)?),
+        UNSENT => PacketStep::Unsent(UnsentRetained::decode(reader)?),
+        SENT_UP_TO => PacketStep::SentUpTo(reader.u32()?, bytes(reader)?.into()),
         _ => return Err(reader.malformed("unknown QoS 2 step")),
     })
 }
@@ -177,6 +193,8 @@ pub(in crate::shard) fn put_reply(reply: &MqttReply, buffer: &mut SendBuffer) {
             }
             put_count(it.retained.len(), out);
             it.retained.iter().for_each(|delivery| delivery.encode(out));
+            it.unsent.encode(out);
+            out.put_u8(it.is_rebinding.into());
         }
         MqttReply::Done => out.put_u8(DONE),
         MqttReply::Ended(EndReason::TakenOver) => out.put_u8(TAKEN_OVER),
@@ -210,6 +228,8 @@ pub(in crate::shard) fn read_reply(reader: &mut Reader<'_>) -> Result<MqttReply,
                 Ok((it.u16()?, optional_id(it)?.map(MessageId)))
             })?,
             retained: list(reader, RetainedDelivery::decode)?,
+            unsent: UnsentRetained::decode(reader)?,
+            is_rebinding: flag(reader)?,
         }),
         DONE => MqttReply::Done,
         TAKEN_OVER => MqttReply::Ended(EndReason::TakenOver),

@@ -20,6 +20,8 @@ const RESTORED: u8 = 1;
 const SESSION: u8 = 2;
 const CONNECTED: u8 = 1;
 const RESUMED: u8 = 2;
+const REBINDING: u8 = 4;
+const HAS_UNSENT: u8 = 8;
 
 /// The approximate size of an entry in a checkpoint, without its key and its session.
 const ENTRY_BYTES: usize = 20;
@@ -74,6 +76,40 @@ impl RetainedDelivery {
     }
 }
 
+/// The retained messages that a session's subscriptions have yet to receive.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct UnsentRetained {
+    /// The hashes of the topic filters, in the order in which they are read.
+    pub filters: Vec<u32>,
+    /// The last topic that was sent for the first filter, or no bytes. It has at most 255 bytes.
+    pub after: Box<[u8]>,
+}
+
+impl UnsentRetained {
+    /// Records a sent topic of this filter. All earlier filters are complete.
+    pub(crate) fn advance(&mut self, filter: u32, topic: &[u8]) {
+        if let Some(at) = self.filters.iter().position(|it| *it == filter) {
+            self.filters.drain(..at);
+            self.after = topic.into();
+        }
+    }
+
+    pub(crate) fn encode(&self, out: &mut impl BufMut) {
+        out.put_u32_le(self.filters.len() as u32);
+        self.filters.iter().for_each(|it| out.put_u32_le(*it));
+        out.put_u8(self.after.len() as u8);
+        out.put_slice(&self.after);
+    }
+
+    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, Malformed> {
+        let filters = (0..reader.u32()?).map(|_| reader.u32());
+        let filters = filters.collect::<Result<Vec<u32>, Malformed>>()?;
+        let len = reader.u8()?;
+        let after = reader.take(usize::from(len))?.into();
+        Ok(Self { filters, after })
+    }
+}
+
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Store {
     entries: BTreeMap<u64, Entry>,
@@ -111,6 +147,9 @@ pub(crate) struct Session {
     pub(crate) outgoing: BTreeMap<u16, u64>,
     /// The retained messages that await PUBACK or PUBREC, oldest first.
     pub(crate) retained: Vec<RetainedDelivery>,
+    pub(crate) unsent: Option<Box<UnsentRetained>>,
+    /// An owner has begun to change the queue's bindings, and that change may still commit.
+    pub(crate) is_rebinding: bool,
 }
 
 impl Queue {
@@ -238,7 +277,12 @@ impl Session {
 
     fn encode(&self, out: &mut Vec<u8>) {
         let is_connected = self.owner.is_some();
-        out.put_u8(u8::from(is_connected) * CONNECTED + u8::from(self.is_resumed) * RESUMED);
+        out.put_u8(
+            u8::from(is_connected) * CONNECTED
+                + u8::from(self.is_resumed) * RESUMED
+                + u8::from(self.is_rebinding) * REBINDING
+                + u8::from(self.unsent.is_some()) * HAS_UNSENT,
+        );
         if let Some(owner) = self.owner {
             owner.encode(out);
         }
@@ -258,14 +302,18 @@ impl Session {
         }
         out.put_u32_le(self.retained.len() as u32);
         self.retained.iter().for_each(|it| it.encode(out));
+        if let Some(unsent) = &self.unsent {
+            unsent.encode(out);
+        }
     }
 
     fn decode(reader: &mut Reader<'_>) -> Result<Self, Malformed> {
-        let flags = flags(reader, CONNECTED | RESUMED)?;
+        let flags = flags(reader, CONNECTED | RESUMED | REBINDING | HAS_UNSENT)?;
         let owner = (flags & CONNECTED != 0).then(|| Owner::decode(reader));
         let mut session = Self {
             owner: owner.transpose()?,
             is_resumed: flags & RESUMED != 0,
+            is_rebinding: flags & REBINDING != 0,
             ticket: reader.u64()?,
             offline_since: Time(reader.u64()?),
             expiry: reader.u32()?,
@@ -281,6 +329,9 @@ impl Session {
         }
         for _ in 0..reader.u32()? {
             session.retained.push(RetainedDelivery::decode(reader)?);
+        }
+        if flags & HAS_UNSENT != 0 {
+            session.unsent = Some(Box::new(UnsentRetained::decode(reader)?));
         }
         Ok(session)
     }

@@ -1,8 +1,11 @@
 //! Tests storing, reading, limiting and restoring retained messages.
 
+use warren_cluster_core::ids::ShardId;
+
 use super::*;
 use crate::discards::Discard;
-use crate::shard::command::encode_enqueue;
+use crate::shard::command::{Target, WhenFull, encode_enqueue};
+use crate::shard::effect::DeathReason;
 
 impl Stores {
     fn retain(&mut self, topic: &str, body: &str) -> Admission {
@@ -116,7 +119,7 @@ fn expired_or_purged_message_leaves_the_index() {
 #[test]
 fn quota_refuses_growth_but_allows_replacing_and_deleting() {
     let mut stores = Stores::new();
-    stores.limit(2, 5);
+    stores.limit(2, 5 + 2 * message("a", "").len() as u64);
     let publishes = [
         ("a", "11"),
         ("b", "22"),
@@ -150,4 +153,67 @@ fn restore_keeps_newer_values_and_publishes_nothing() {
     stores.restore(RETAINED, &saved);
     assert_eq!(stores.read("#"), "live saved");
     assert_eq!(stores.published(), ["live"]);
+}
+
+#[test]
+fn restore_omits_messages_that_were_in_transit() {
+    let mut stores = Stores::new();
+    let state = MessageState {
+        death: Some(DeathReason::Expired),
+        ..MessageState::default()
+    };
+
+    let restore = Restore {
+        queue: SESSIONS,
+        source: 1,
+        id: 1,
+        after: 0,
+        delivery_count: 0,
+        state,
+        message: &message("a", "offline"),
+    };
+    stores.offer(|out| encode_restore(out, &restore));
+    assert!(stores.published().is_empty() && stores.is_empty());
+}
+
+#[test]
+fn store_waits_in_order_for_a_full_queue_and_then_exceeds_its_limit() {
+    let (mut stores, mut when) = (Stores::new(), Vec::new());
+    let full = Target {
+        shard: ShardId(9),
+        limited: Some(QUEUE),
+    };
+    let mut refuse = |stores: &mut Stores| {
+        while stores.round_trip() {}
+        for effect in std::mem::take(&mut stores.others) {
+            if let Effect::DeadLetters {
+                batch, when_full, ..
+            } = effect
+            {
+                when.push(when_full);
+                stores.rig.input(Input::Forwarded {
+                    batch,
+                    stored: false,
+                });
+            }
+        }
+    };
+    for value in 0..200 {
+        stores.retain("a", &value.to_string());
+        refuse(&mut stores);
+        for dead in std::mem::take(&mut stores.unrouted) {
+            stores.rig.input(Input::Route {
+                queue: dead.queue,
+                message: dead.id,
+                head: vec![0; 60_000].into(),
+                to: [(full, vec![QUEUE])].into(),
+                dropped: 0,
+            });
+        }
+    }
+    assert!(stores.published().is_empty() && stores.rig.pass(1000));
+    refuse(&mut stores);
+    assert_eq!(when, [WhenFull::Wait, WhenFull::Exceed]);
+    let rest = stores.published();
+    assert!(rest.len() > 1 && rest.is_sorted() && rest.ends_with(&["199".to_owned()]));
 }

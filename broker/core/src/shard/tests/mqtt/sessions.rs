@@ -5,7 +5,8 @@ use crate::ids::{Holder, MessageId};
 use crate::shard::input::{Attach, Window};
 use crate::shard::mqtt::{
     ConnectRequest, Connected, EndReason, INCOMING_MAX, LOST_MILLIS, OUTGOING_MAX, PacketStep,
-    RETAINED_MAX, RetainedDelivery, SessionRecord, Will, encode_publish,
+    RETAINED_MAX, RetainedDelivery, SessionRecord, UNSENT_FILTERS_MAX, UnsentRetained, Will,
+    encode_publish,
 };
 
 const DONE: Option<MqttReply> = Some(MqttReply::Done);
@@ -302,6 +303,14 @@ fn largest_session_is_checkpointed_at_one_index() {
     }));
     let steps = retained.iter().cloned().map(PacketStep::SendingRetained);
     stores.update(1, &Vec::from_iter(steps));
+    let unsent = UnsentRetained {
+        filters: vec![7; UNSENT_FILTERS_MAX],
+        after: vec![b't'; 255].into(),
+    };
+    stores.update(
+        1,
+        &[PacketStep::Unsent(unsent), PacketStep::Rebinding(true)],
+    );
     stores.during_checkpoint(|it| _ = it.update(1, &[PacketStep::Released(1)]));
     stores.during_checkpoint(|it| assert_eq!(it.connect(2, resume(None)).retained, retained));
 }
@@ -373,4 +382,33 @@ fn queue_of_a_session_that_has_ended_is_closed() {
         ..resume(None)
     };
     assert_eq!(stores.connect(2, request), Connected::default());
+}
+
+#[test]
+fn expiry_of_an_imported_queue_applies_only_without_a_session() {
+    for (mut stores, expires) in [(Stores::new(), true), (Stores::with_session(None), false)] {
+        let options = QueueOptions {
+            expires: Some(100),
+            expires_with_session: true,
+            ..QueueOptions::default()
+        };
+        stores.rig.create(QUEUE, &options);
+        stores.after(100);
+        assert_eq!(stores.has_closed_queue(), expires);
+    }
+}
+
+#[test]
+fn connection_that_ends_without_a_leader_leaves_no_request_behind() {
+    let mut stores = Stores::new();
+    stores.request(SESSIONS, 1, MqttRequest::Connect(resume(Some(0))));
+    stores.request(
+        SESSIONS,
+        1,
+        MqttRequest::Disconnect {
+            publishes_will: true,
+            record: Bytes::new(),
+        },
+    );
+    assert!(!stores.client.has_holders());
 }

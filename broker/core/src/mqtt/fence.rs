@@ -1,0 +1,68 @@
+//! Keeps a former owner of a persistent session from changing its subscriptions (rule 18).
+//!
+//! Bindings are in shard 0, which does not know a session's owner. Each change therefore requires
+//! the version that the queue's row had before the store recorded the start of that change. A new
+//! owner that finds such a record rewrites the row before it reads the bindings.
+
+use warren_cluster_core::rows::Precondition;
+
+use super::failure::Failure;
+use super::reconcile::Changes;
+use super::subscriptions::Subscription;
+use super::{CHANNEL, MqttSession};
+use crate::client::Started;
+use crate::definitions::BindingKey;
+use crate::endpoint::context::StepContext;
+use crate::operations::Operation;
+use crate::shard::mqtt::Connected;
+use crate::topology::{Queue, Vhost};
+
+impl MqttSession {
+    /// The precondition for the binds and unbinds of these changes, or `None` if they need none.
+    pub(super) fn guard(
+        &self,
+        changes: &Changes,
+        vhost: &Vhost,
+        queue: &Queue,
+    ) -> Option<Precondition> {
+        let is_missing = |subscription: &Subscription| {
+            let bind = subscription.to_binding(&queue.name, &self.options);
+            let key = BindingKey {
+                vhost: vhost.name(),
+                source: &bind.source,
+                destination: &bind.destination,
+                destination_kind: bind.destination_kind,
+                routing_key: &bind.routing_key,
+                arguments: bind.arguments,
+            };
+            vhost.binding(&key.encode()).is_none()
+        };
+        let writes = changes.values().flatten().any(is_missing)
+            || !self
+                .outdated_bindings(changes, vhost, &queue.name)
+                .is_empty();
+        writes.then(|| Precondition::Unchanged(queue.row_key(), queue.version))
+    }
+
+    /// Makes the unfinished changes of earlier owners fail. Returns false if that has to wait.
+    pub(super) fn fence(
+        &mut self,
+        connected: &Connected,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<bool, Failure> {
+        let handshake = self.handshake.get_or_insert_default();
+        let is_needed = connected.is_rebinding && !handshake.has_fenced;
+        let Some(queue) = connected.queue.filter(|_| is_needed) else {
+            return Ok(true);
+        };
+        handshake.has_fenced = true;
+        match self
+            .client
+            .start_unchecked(Operation::FenceQueue(queue), CHANNEL, cx)
+        {
+            Started::Done(result) => drop(result?),
+            Started::Waiting(token) => handshake.operation = Some(token),
+        }
+        Ok(handshake.operation.is_none())
+    }
+}
