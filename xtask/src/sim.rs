@@ -86,6 +86,7 @@ pub(crate) const BREAKS: &[(&str, Mode)] = &[
     ("mqtt_forwarded_not_retained", Mode::Mqtt),
     ("mqtt_publish_repeated", Mode::Mqtt),
     ("mqtt_delivery_not_logged", Mode::Mqtt),
+    ("mqtt_retained_not_logged", Mode::Mqtt),
 ];
 /// If this variable is set, cargo has started this program as its wrapper of the compiler.
 const COMPILER_VARIABLE: &str = "WARREN_BREAKS";
@@ -113,7 +114,7 @@ pub(crate) struct Options {
     /// Simulate shovels and federation links between two clusters
     #[arg(long)]
     links: bool,
-    /// Simulate MQTT clients of a cluster
+    /// Simulate MQTT and STOMP clients of a cluster
     #[arg(long)]
     mqtt: bool,
     /// Disable this safety mechanism, or each in turn with `all`, and expect a violation

@@ -21,7 +21,7 @@ warren-sim [--cluster | --streams | --overload | --links | --mqtt] [--seed S | -
   --streams   whole clusters whose clients also use streams
   --overload  bursts of broadcasts in clusters with slow nodes and links; ignores --steps
   --links     shovels and federation links between two clusters; ignores --steps
-  --mqtt      MQTT clients of a cluster; ignores --steps
+  --mqtt      MQTT and STOMP clients of a cluster; ignores --steps
   --seed S    run this seed
   --seeds N   run N seeds (20), from --start on (1)
   --steps K   steps of a run before it heals (20000; of a cluster 8000)

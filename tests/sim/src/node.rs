@@ -27,6 +27,7 @@ use warren_broker_core::ids::{QueueId, SessionId};
 use warren_broker_core::node::{Driver as _, LaneInput, LaneOutputs, NODE, NodeTask};
 use warren_broker_core::operations::cleanups::Cleanups;
 use warren_broker_core::operations::incarnations::{self, UnreachableNodes};
+use warren_broker_core::operations::mqtt_leftovers::MqttLeftovers;
 use warren_broker_core::operations::{NodeIncarnation, orphans};
 use warren_broker_core::protocol::Protocol;
 use warren_broker_core::session::AmqpSession;
@@ -45,6 +46,9 @@ use warren_cluster_core::rows::Version;
 use crate::agree::States;
 use crate::trace::Trace;
 use startup::Startup;
+
+/// It is short, so that the search for leftovers races with slow subscriptions.
+const LEFTOVER_GRACE_MILLIS: u64 = 1000;
 
 /// The settings of a simulated node.
 #[derive(Clone, Debug)]
@@ -97,6 +101,9 @@ pub struct Node {
     /// Tasks that the lane's recent steps have produced, for [`Self::do_chores`].
     noted: Vec<NodeTask>,
     cleanups: Cleanups,
+    mqtt_leftovers: MqttLeftovers,
+    /// For a detailed trace, the work of sessions since the last step.
+    traced_work: Option<Vec<String>>,
     sweep: PolicyUpdates,
     home: NodeIncarnation,
     /// The incarnation with which the process started.
@@ -192,6 +199,8 @@ impl Node {
             last_session: 0,
             noted: Vec::new(),
             cleanups: Cleanups::default(),
+            mqtt_leftovers: MqttLeftovers::default(),
+            traced_work: None,
             sweep: PolicyUpdates::default(),
             phase: Phase::Opening,
             beginning: Startup::default(),
@@ -331,6 +340,9 @@ impl Node {
         let comes = !ops.is_empty() || !outputs.is_empty() || self.lane.works_without_output();
         let idle = !brought && !comes && self.wants_step && !self.has_applied_more();
         self.idle_turns = if idle { self.idle_turns + 1 } else { 0 };
+        if trace.is_detailed() {
+            self.trace_step(trace);
+        }
         for op in ops {
             trace.detail(|| describe(&op));
             disk.submit(op);
@@ -528,6 +540,11 @@ impl Node {
         let is_in_step = |node| self.lane.has_exchanged_rows_with(node);
         let knows_all = incarnations::knows_all(&self.topology, self.home.node, is_in_step);
         orphans::sweep(&self.topology, leads_definitions, knows_all, &mut work);
+        if leads_definitions && knows_all {
+            let now = self.beginning.now();
+            self.mqtt_leftovers
+                .step(&self.topology, now, LEFTOVER_GRACE_MILLIS, &mut work);
+        }
         self.submit(NODE, &mut work);
     }
 
@@ -560,6 +577,11 @@ impl Node {
     #[must_use]
     pub fn has_session(&self, id: SessionId) -> bool {
         self.sessions.contains_key(&id)
+    }
+
+    /// The error with which the node has closed a session.
+    pub(crate) fn failure(&self, id: SessionId) -> Option<String> {
+        self.sessions.get(&id)?.session.info().failure
     }
 
     /// The ids of all sessions.

@@ -110,9 +110,13 @@ impl Trace {
         self.mix(value);
     }
 
+    pub(crate) fn is_detailed(&self) -> bool {
+        matches!(self.into, Into::Output)
+    }
+
     /// Adds a line that appears only in a fully printed trace, and does not affect the hash.
     pub fn detail(&self, text: impl FnOnce() -> String) {
-        if matches!(self.into, Into::Output) {
+        if self.is_detailed() {
             self.line(text);
         }
     }

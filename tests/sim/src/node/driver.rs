@@ -17,6 +17,7 @@ use warren_cluster_core::members::cluster_version;
 use warren_cluster_core::rows::{Change, Committed};
 
 use super::{Node, Phase};
+use crate::trace::Trace;
 
 impl Driver for Node {
     fn definitions_are_fresh(&self) -> bool {
@@ -119,6 +120,34 @@ impl Node {
         }
     }
 
+    /// Prints the work that sessions have submitted, and the outputs of the last step.
+    pub(super) fn trace_step(&mut self, trace: &Trace) {
+        let mut lines = self.traced_work.replace(Vec::new()).unwrap_or_default();
+        for effect in &self.outputs.effects {
+            if let Effect::Deliver {
+                session,
+                queue,
+                messages,
+                ..
+            } = effect
+            {
+                lines.extend(
+                    messages
+                        .iter()
+                        .map(|it| format!("session {} gets from {queue:?}: {it:?}", session.0)),
+                );
+            } else {
+                lines.push(format!("{effect:?}"));
+            }
+        }
+        let changes = self.outputs.changes.iter().flat_map(|it| &it.1);
+        lines.extend(changes.map(|it| format!("{it:?}")));
+        lines.extend(self.outputs.outcomes.iter().map(|it| format!("{it:?}")));
+        for line in lines {
+            trace.detail(|| format!("node {}: {line:.600}", self.home.node));
+        }
+    }
+
     fn note_deliveries(&mut self, outputs: &LaneOutputs) {
         let Some(queues) = &mut self.delivered_from else {
             return;
@@ -144,6 +173,9 @@ impl Node {
     /// Hands over what a turn of a session wants done. Nobody waits for direct replies.
     pub(super) fn submit(&mut self, session: SessionId, work: &mut Work) {
         for item in work.items.drain(..) {
+            if let Some(lines) = &mut self.traced_work {
+                lines.push(format!("session {} submits {item:?}", session.0));
+            }
             let Destination::Lane(input) = destination_of(session, item) else {
                 continue;
             };

@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use warren_broker_core::protocol::Protocol;
 use warren_protocol::mqtt::{
     Ack, ConnAck, Connect, Header, Packet, Properties, Property, Publish, QoS, Status, Subscribe,
-    Subscriptions, Version, Will,
+    Subscriptions, Version, Will, parse,
 };
 
 use super::ledger::{Arrivals, Fate, Ledger, Message};
@@ -29,6 +30,9 @@ pub(super) enum Role {
     Publisher,
     /// A clean session that subscribes to the retained topics in each connection.
     Viewer,
+    /// A persistent session that subscribes to the retained topics in each connection, and
+    /// sometimes hangs up instead of acknowledging a retained message.
+    Resubscriber,
     /// A client that never resumes its session. It has a will and a shared subscription.
     Visitor,
 }
@@ -59,6 +63,10 @@ pub(super) struct Device {
     in_flight: Vec<InFlight>,
     /// The packet ids of the QoS 2 deliveries that wait for PUBREL.
     pending: BTreeSet<u16>,
+    /// The topics of the retained deliveries that the server has to resend, by packet id.
+    withheld: BTreeMap<u16, String>,
+    /// The packets that were sent since the last turn, for the trace.
+    sent: Vec<u8>,
     pub(super) arrivals: Arrivals,
     /// The latest message of each retained topic.
     pub(super) view: BTreeMap<String, usize>,
@@ -71,7 +79,10 @@ impl Device {
         Self {
             role,
             name,
-            version: any(&mut rng, &[Version::V311, Version::V5, Version::V5]),
+            version: match role {
+                Role::Resubscriber => Version::V5,
+                _ => any(&mut rng, &[Version::V311, Version::V5, Version::V5]),
+            },
             rng,
             connection: None,
             connects_at: 0,
@@ -79,6 +90,8 @@ impl Device {
             is_subscribed: false,
             in_flight: Vec::new(),
             pending: BTreeSet::new(),
+            withheld: BTreeMap::new(),
+            sent: Vec::new(),
             arrivals: Arrivals::default(),
             view: BTreeMap::new(),
             abandoned: Vec::new(),
@@ -105,7 +118,7 @@ impl Device {
             _ if !self.is_subscribed => "SUBACK".to_owned(),
             (Some(it), _) => format!("the acknowledgement of message {}", it.number),
             (_, Some(id)) => format!("PUBREL {id}"),
-            (None, None) => return None,
+            (None, None) => format!("the resend of {:?}", self.withheld.first_key_value()?),
         };
         Some(format!(
             "client {} ({:?}) waits for {awaited}",
@@ -122,6 +135,16 @@ impl Device {
         let Some(connection) = &mut self.connection else {
             return false;
         };
+        let mut sent = &self.sent[..];
+        while cluster.trace.is_detailed()
+            && let Ok(Some((packet, size))) = parse(sent, self.version, usize::MAX)
+        {
+            cluster
+                .trace
+                .detail(|| format!("client {} sends {}", self.name, describe(&packet)));
+            sent = &sent[size..];
+        }
+        self.sent.clear();
         connection.socket.pump(cluster);
         let (is_closed, mut has_received) = (connection.socket.is_closed(), false);
         while let Some(input) = self.connection.as_mut().map(|it| &mut it.socket.input)
@@ -133,8 +156,11 @@ impl Device {
             cluster.trace.bytes(&bytes);
             cluster
                 .trace
-                .say(|| format!("client {} gets {packet:?}", self.name));
-            self.receive(&packet, ledger);
+                .say(|| format!("client {} gets {}", self.name, describe(&packet)));
+            match packet {
+                Packet::Publish(it) if self.withholds(&it, ledger) => self.hang_up(cluster),
+                _ => self.receive(&packet, ledger),
+            }
             has_received = true;
         }
         if is_closed {
@@ -180,30 +206,28 @@ impl Device {
         }
     }
 
-    /// Whether the session outlasts [`Self::leave`].
+    /// Whether the client has not left, or its session outlasts [`Self::leave`].
     pub(super) fn stays(&self) -> bool {
-        self.is_persistent() && self.version != Version::V5
+        self.connects_at != u64::MAX || self.is_persistent() && self.version != Version::V5
     }
 
     fn is_persistent(&self) -> bool {
-        matches!(self.role, Role::Observer(_) | Role::Publisher)
+        !matches!(self.role, Role::Viewer | Role::Visitor)
     }
 
     fn send(&mut self, packet: Packet<'_>) {
         if let Some(connection) = &mut self.connection {
-            packet.encode(self.version, &mut connection.socket.output);
+            let bytes = packet.to_vec(self.version);
+            connection.socket.output.extend_from_slice(&bytes);
+            self.sent.extend(bytes);
         }
     }
 
     fn connect(&mut self, cluster: &mut Cluster, ledger: &mut Ledger) {
-        let Some(socket) = Socket::open(cluster) else {
+        let Some(socket) = Socket::open(cluster, Protocol::Mqtt, self.name) else {
             return;
         };
-        cluster.trace.note(
-            "connects",
-            self.name as u64,
-            cluster.hosts[socket.host].id.0,
-        );
+
         ledger.connections += 1;
         let (client_id, expiry) = match self.role {
             Role::Visitor => (
@@ -246,7 +270,7 @@ impl Device {
     /// Returns the will's message and its delay.
     fn draw_will(&mut self, ledger: &mut Ledger) -> Option<(usize, u32)> {
         let (delay, fate) = match self.role {
-            Role::Observer(_) | Role::Viewer => return None,
+            Role::Observer(_) | Role::Viewer | Role::Resubscriber => return None,
             Role::Visitor => (any(&mut self.rng, &[0, 1, LONG_SECONDS]), Fate::Unknown),
             // The client resumes its session within this delay, which cancels the will.
             Role::Publisher if self.version == Version::V5 && self.rng.permille(300) => {
@@ -347,6 +371,7 @@ impl Device {
         if !self.is_persistent() {
             (self.is_subscribed, self.pending, self.view) = Default::default();
         }
+        self.is_subscribed &= self.role != Role::Resubscriber;
         if !self.is_subscribed {
             self.subscribe();
         }
@@ -371,7 +396,7 @@ impl Device {
         );
         let filters = match self.role {
             Role::Observer(qos) => vec![("data/#", qos.into()), ("state/#", qos.into())],
-            Role::Viewer => vec![("state/#", qos.into())],
+            Role::Viewer | Role::Resubscriber => vec![("state/#", qos.into())],
             Role::Visitor => vec![("$share/group/data/+", qos.into())],
             Role::Publisher => {
                 self.is_subscribed = true;
@@ -404,6 +429,26 @@ impl Device {
         }
     }
 
+    /// Checks the resend of a retained message, and decides whether to ignore this delivery.
+    fn withholds(&mut self, publish: &Publish<'_>, ledger: &mut Ledger) -> bool {
+        if let Some(topic) = self.withheld.remove(&publish.id)
+            && !(publish.dup && publish.topic == topic)
+        {
+            ledger.violate(
+                "mqtt-packet-id",
+                format!("{publish:?} is not the resend of {topic}"),
+            );
+        }
+        let withholds = self.role == Role::Resubscriber
+            && publish.retain
+            && publish.qos != QoS::AtMostOnce
+            && self.rng.permille(10);
+        if withholds {
+            self.withheld.insert(publish.id, publish.topic.to_owned());
+        }
+        withholds
+    }
+
     fn delivered(&mut self, publish: &Publish<'_>, ledger: &mut Ledger) {
         let Some(number) = ledger.identify(publish) else {
             return;
@@ -422,4 +467,14 @@ impl Device {
             QoS::ExactlyOnce => self.send(Packet::PubRec(Ack::success(publish.id))),
         }
     }
+}
+
+/// A packet for the trace, with the number of its message.
+fn describe(packet: &Packet<'_>) -> String {
+    let payload = match packet {
+        Packet::Publish(it) => it.payload,
+        Packet::Connect(Connect { will: Some(it), .. }) => it.payload,
+        _ => return format!("{packet:?}"),
+    };
+    format!("message {} in {packet:?}", payload.escape_ascii())
 }

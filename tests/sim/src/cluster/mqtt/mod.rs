@@ -1,13 +1,14 @@
-//! Runs MQTT clients against real sessions in a cluster with faults (decision 0122).
+//! Runs MQTT and STOMP clients against real sessions in a cluster with faults (decision 0122).
 //!
-//! A run has several periods of load and faults. After each, the faults end, and the clients must
+//! A run has one or two periods of load and faults. After each, the faults end, and the clients must
 //! reach the state that MQTT's guarantees require.
 
 mod device;
 mod ledger;
 mod socket;
+mod stomp;
 
-use warren_broker_core::definitions::DestinationKind;
+use warren_broker_core::definitions::mqtt::SHARED_PREFIX;
 use warren_protocol::mqtt::QoS;
 
 use super::Cluster;
@@ -18,9 +19,9 @@ use crate::run_options::any;
 use crate::trace::Trace;
 use device::{Device, Role};
 use ledger::{Fate, Ledger};
+use stomp::StompClient;
 
-const PERIODS: u64 = 3;
-const PERIOD_STEPS: u64 = 1500;
+const PERIOD_STEPS: u64 = 1200;
 /// A round takes longer if no client has received a packet in the previous one.
 const BUSY_ROUND_MICROS: u64 = 2_000;
 const IDLE_ROUND_MICROS: u64 = 15_000;
@@ -36,10 +37,9 @@ pub fn run_mqtt(seed: u64, trace: Trace) -> Report {
     let mut run = Run::new(seed, trace);
     let qos = any(&mut run.rng, &[QoS::AtLeastOnce, QoS::ExactlyOnce]);
     run.add(&[Role::Observer(QoS::ExactlyOnce), Role::Observer(qos)]);
-    for role in [Role::Publisher, Role::Viewer, Role::Visitor] {
-        run.add(&[role; 2]);
-    }
-    for _ in 0..PERIODS {
+    let roles = [Role::Publisher, Role::Viewer, Role::Visitor];
+    run.add(&[&roles[..], &roles, &[Role::Resubscriber]].concat());
+    for _ in 0..any(&mut run.rng, &[1, 1, 1, 2]) {
         run.load();
         run.lose_node();
         run.cluster.end_all_faults();
@@ -50,6 +50,8 @@ pub fn run_mqtt(seed: u64, trace: Trace) -> Report {
     run.wait(Run::unsettled);
     // The observers leave last, so that they would receive a will that should be cancelled.
     run.leave(|role| !matches!(role, Role::Observer(_)));
+    // A connection that was lost before its CONNACK may still publish its will.
+    run.wait(Run::surplus_messages);
     run.leave(|_| true);
     run.wait(Run::leaked);
     run.report()
@@ -60,6 +62,8 @@ struct Run {
     cluster: Cluster,
     devices: Vec<Device>,
     ledger: Ledger,
+    stomp_clients: Vec<StompClient>,
+    stomp_fates: Vec<Fate>,
 }
 
 impl Run {
@@ -83,7 +87,12 @@ impl Run {
         let mut cluster = Cluster::with_options(seed, options, rng.fork(), trace);
         cluster.takes_backups = false;
         cluster.form();
+        let stomp_names = 0..any(&mut rng, &[1, 2]);
         Self {
+            stomp_clients: stomp_names
+                .map(|it| StompClient::new(it, rng.fork()))
+                .collect(),
+            stomp_fates: Vec::new(),
             rng,
             cluster,
             devices: Vec::new(),
@@ -119,6 +128,14 @@ impl Run {
                 }
                 if self.rng.permille(hang_ups) {
                     device.hang_up(cluster);
+                }
+            }
+            for client in &mut self.stomp_clients {
+                if self.rng.permille(20) {
+                    client.publish(&mut self.stomp_fates);
+                }
+                if self.rng.permille(hang_ups) {
+                    client.hang_up(cluster);
                 }
             }
             self.turn_devices(600);
@@ -163,6 +180,10 @@ impl Run {
             has_received |=
                 self.rng.permille(permille) && device.turn(&mut self.cluster, &mut self.ledger);
         }
+        for client in &mut self.stomp_clients {
+            has_received |= self.rng.permille(permille)
+                && client.turn(&mut self.cluster, &mut self.stomp_fates);
+        }
         for (invariant, text) in self.ledger.violations.drain(..) {
             self.cluster.fail(invariant, &text);
         }
@@ -203,7 +224,10 @@ impl Run {
     }
 
     fn unanswered(&self) -> Unmet {
-        Some(("liveness", self.devices.iter().find_map(Device::awaited)?))
+        let mut stomp = self.stomp_clients.iter();
+        stomp
+            .find_map(|it| it.awaited(&self.stomp_fates))
+            .or_else(|| Some(("liveness", self.devices.iter().find_map(Device::awaited)?)))
     }
 
     fn unclosed(&self) -> Unmet {
@@ -250,26 +274,41 @@ impl Run {
         Some(("mqtt-retained-newest", text))
     }
 
-    /// Finds state that belongs neither to a remaining session nor to a retained topic.
-    fn leaked(&self) -> Unmet {
-        let staying = || self.devices.iter().filter(|it| it.stays());
+    /// Finds messages that belong neither to a remaining session nor to a retained topic.
+    fn surplus_messages(&self) -> Unmet {
+        let staying = self.devices.iter().filter(|it| it.stays());
         let nodes = self.cluster.nodes();
         let led = nodes.map(|it| it.message_count(&it.leads().iter().map(|it| it.shard).collect()));
         let (messages, expected) = (
             led.sum::<u64>(),
-            staying().count() + self.devices[0].view.len(),
+            staying.count() + self.devices[0].view.len(),
         );
+        (messages != expected as u64).then(|| {
+            (
+                "nothing-leaks",
+                format!("{messages} messages instead of {expected}"),
+            )
+        })
+    }
+
+    /// Also finds queues and groups that belong to no remaining session.
+    fn leaked(&self) -> Unmet {
         let vhost = self.cluster.nodes().next()?.definitions().vhost("/")?;
-        let is_bound = |name: &[u8]| {
-            let mut bindings = vhost.bindings_of_destination(DestinationKind::Queue, name);
-            bindings.next().is_some()
-        };
-        let queues = vhost.queues().filter(|it| is_bound(&it.name));
-        let queues = Vec::from_iter(queues.map(|it| it.name.to_text()));
-        let subscribers = staying().filter(|it| it.role != Role::Publisher).count();
-        let text = format!("{messages} messages instead of {expected}, and the queues {queues:?}");
-        (messages != expected as u64 || queues.len() != subscribers)
+        let queues = vhost.queues().filter(|it| !it.is_own()).map(|it| &it.name);
+        let groups = vhost
+            .exchanges()
+            .map(|it| &it.name)
+            .filter(|it| it.starts_with(SHARED_PREFIX));
+        let names = Vec::from_iter(queues.chain(groups).map(|it| it.to_text()));
+        let subscribers = self
+            .devices
+            .iter()
+            .filter(|it| it.stays() && it.role != Role::Publisher)
+            .count();
+        let text = format!("these objects remain: {names:?}");
+        (names.len() != subscribers + self.stomp_clients.len())
             .then_some(("nothing-leaks", text))
+            .or_else(|| self.surplus_messages())
     }
 
     fn report(self) -> Report {

@@ -1,4 +1,4 @@
-//! A simulated socket between an MQTT client and its session on a node.
+//! A simulated socket between an MQTT or STOMP client and its session on a node.
 
 use std::sync::Arc;
 
@@ -6,6 +6,7 @@ use bytes::BytesMut;
 use warren_broker_core::ids::SessionId;
 use warren_broker_core::mqtt::MqttSession;
 use warren_broker_core::protocol::Protocol;
+use warren_broker_core::stomp::StompSession;
 
 use crate::cluster::Cluster;
 use crate::connection::transfer_limit;
@@ -23,16 +24,23 @@ pub(super) struct Socket {
 
 impl Socket {
     /// Connects to a random node, if any accepts clients.
-    pub(super) fn open(cluster: &mut Cluster) -> Option<Self> {
+    pub(super) fn open(cluster: &mut Cluster, protocol: Protocol, name: usize) -> Option<Self> {
         let (at, seed) = (cluster.any_serving()?, cluster.rng.draw());
         let host = &mut cluster.hosts[at];
         let now = host.now(cluster.now).mono;
-        let session = host
-            .node
-            .as_mut()?
-            .open_client(now, seed, Protocol::Mqtt, |client| {
-                Box::new(MqttSession::new(client, Arc::default()))
-            });
+        let session =
+            host.node
+                .as_mut()?
+                .open_client(now, seed, protocol, |client| match protocol {
+                    Protocol::Stomp => Box::new(StompSession::new(client, Arc::default())),
+                    _ => Box::new(MqttSession::new(client, Arc::default())),
+                });
+        cluster.trace.say(|| {
+            format!(
+                "{protocol:?} client {name} opens {session:?} at node {}",
+                host.id
+            )
+        });
         Some(Self {
             host: at,
             incarnation: host.incarnation,
@@ -74,6 +82,9 @@ impl Socket {
         let has_left = self.closes_at.is_some_and(|it| it <= cluster.now);
         if !self.is_closed && (has_left || node.has_closed(self.session)) {
             self.is_closed = true;
+            cluster
+                .trace
+                .say(|| format!("{:?} ends: {:?}", self.session, node.failure(self.session)));
             node.disconnect(self.session, now);
         }
         true
