@@ -49,10 +49,9 @@ install_client() {
 run_client() {
     case $client in
     paho_go)
-        # Test_OverLengthTopic needs a topic of 65,535 bytes. Warren's limit is 255.
-        # The others test the client's retries with addresses that are not the broker's.
+        # The skipped tests check the client's retries with addresses that are not the broker's.
         TEST_FVT_ADDR=127.0.0.1 ./suite -test.v -test.timeout 10m -test.run "^($(cat selection))\$" \
-            -test.skip '^Test_(OverLengthTopic|MultipleURLs|ConnectRetry|ConnectRetryPublish|ResumeSubs)$' | tee output
+            -test.skip '^Test_(MultipleURLs|ConnectRetry|ConnectRetryPublish|ResumeSubs)$' | tee output
         # Go also reports success if no test has matched.
         grep --quiet '^--- PASS' output
         ;;
