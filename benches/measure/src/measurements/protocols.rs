@@ -121,7 +121,8 @@ impl Load {
 }
 
 fn rate_loads(seconds: u64, rounds: usize) -> Vec<Load> {
-    let warmup = seconds as f64 / 4.0;
+    // A broker that prefers publishers delivers less until `--max-queued` is reached.
+    let warmup = seconds.div_ceil(2);
     let common = format!("--size 64 --check --patience 30 --warmup {warmup} --time {seconds}");
     let rate = |scheme: &'static str,
                 name: &str,
@@ -132,7 +133,7 @@ fn rate_loads(seconds: u64, rounds: usize) -> Vec<Load> {
         Load { rounds, ..load }.figure("deliveries/s", "/receive_rate", target)
     };
     // Without `--max-queued`, a broker could drop or store messages instead of delivering them.
-    let single = "throughput --max-queued 20000";
+    let single = "throughput --max-queued 5000";
     let sessions = "throughput --max-queued 10000 --producers 10 --consumers 10 --queues 10 \
                     --durable --confirm 500";
     let exactly_once = format!("{sessions} --qos 2");
