@@ -95,11 +95,26 @@ impl<'a> Head<'a> {
             head.headers
                 .push((text(&line[..colon])?, text(&line[colon + 1..])?));
         }
+        if version == Version::V1_0 {
+            head.remove_padding();
+        }
         if let Some(length) = head.get("content-length") {
             head.content_length = Some(number(length).ok_or(ParseError::BadLength)?);
         }
         head.bytes = input.len() - rest.len();
         Ok(Some(head))
+    }
+
+    /// Clients of STOMP 1.0 may write `name: value`. A `CONNECT` can ask for a later version.
+    fn remove_padding(&mut self) {
+        if self.get("accept-version").and_then(Version::negotiate) > Some(Version::V1_0) {
+            return;
+        }
+        for (_, value) in &mut self.headers {
+            if let Cow::Borrowed(text) = *value {
+                *value = Cow::Borrowed(text.trim_ascii_start());
+            }
+        }
     }
 
     /// The value of a header. If the header is repeated, the first value applies.
@@ -147,13 +162,14 @@ fn unescape(raw: &[u8]) -> Option<Text<'_>> {
     Some(Cow::Owned(text))
 }
 
-/// The number of bytes of line breaks before the next frame.
+/// The number of bytes of line breaks before the next frame. As in RabbitMQ, NUL bytes count too,
+/// because some clients also send the terminator of their string.
 #[must_use]
 #[inline]
 pub fn heartbeat_bytes(input: &[u8]) -> usize {
     input
         .iter()
-        .take_while(|it| matches!(it, b'\n' | b'\r'))
+        .take_while(|it| matches!(it, b'\n' | b'\r' | 0))
         .count()
 }
 

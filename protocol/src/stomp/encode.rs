@@ -84,7 +84,8 @@ fn escape(out: &mut BytesMut, mut text: &[u8], version: Version) {
             // No version can escape NUL, and many clients split frames at every NUL in a head.
             0 => "\u{fffd}".as_bytes(),
             b'\n' => b"\\n",
-            b'\r' if version >= Version::V1_2 => b"\\r",
+            // Only STOMP 1.2 defines this, but older clients may also end a line at a raw CR.
+            b'\r' => b"\\r",
             b':' if version >= Version::V1_1 => b"\\c",
             b'\\' if version >= Version::V1_1 => b"\\\\",
             _ => &text[at..=at],

@@ -45,6 +45,22 @@ fn escapes_apply_from_version_1_1_and_never_to_connect() {
 }
 
 #[test]
+fn space_after_the_colon_is_padding_only_in_version_1_0() {
+    for (start, version, value) in [
+        ("SEND", Version::V1_0, "a "),
+        ("SEND", Version::V1_1, " a "),
+        ("CONNECT", Version::V1_0, "a "),
+        ("CONNECT\naccept-version:1.2", Version::V1_0, " a "),
+    ] {
+        let input = format!("{start}\nk: a \n\n");
+        assert_eq!(
+            head(input.as_bytes(), version).get("k"),
+            Some(value.as_bytes())
+        );
+    }
+}
+
+#[test]
 fn malformed_heads_are_refused_with_their_cause() {
     let many = format!("SEND\n{}", "k:v\n".repeat(HEADERS_MAX + 1));
     let large = format!("SEND\nk:{}", "v".repeat(HEAD_BYTES_MAX));
@@ -83,7 +99,8 @@ proptest! {
             HeadWriter::new(&mut out, "MESSAGE", version).name(&name).text(&value).end(0);
             let head = head(&out, version);
             prop_assert_eq!((head.bytes, head.headers().count()), (out.len(), 1));
-            if version == Version::V1_2 {
+            prop_assert!(!out.contains(&b'\r'));
+            if version > Version::V1_0 {
                 let [name, value] = [&name, &value].map(|it| it.replace('\0', "\u{fffd}"));
                 prop_assert_eq!(head.get(&name), Some(value.as_bytes()));
             }

@@ -99,23 +99,25 @@ impl<'a> Request<'a> {
         Ok(Some(request))
     }
 
+    /// The values of all headers with this name.
+    pub fn headers(&self, name: &str) -> impl Iterator<Item = &'a [u8]> {
+        let all = self.headers.iter();
+        all.filter(move |it| it.name.eq_ignore_ascii_case(name))
+            .map(|it| it.value)
+    }
+
     /// The value of the first header with this name.
     #[must_use]
     pub fn header(&self, name: &str) -> Option<&'a [u8]> {
-        let found = self
-            .headers
-            .iter()
-            .find(|it| it.name.eq_ignore_ascii_case(name))?;
-        Some(found.value)
+        self.headers(name).next()
     }
 
     /// Whether any header with this name has `item` among its comma-separated values.
     #[must_use]
     pub fn lists(&self, name: &str, item: &str) -> bool {
-        self.headers.iter().any(|header| {
-            let mut items = header.value.split(|byte| *byte == b',');
-            header.name.eq_ignore_ascii_case(name)
-                && items.any(|it| it.trim_ascii().eq_ignore_ascii_case(item.as_bytes()))
-        })
+        let mut items = self
+            .headers(name)
+            .flat_map(|it| it.split(|byte| *byte == b','));
+        items.any(|it| it.trim_ascii().eq_ignore_ascii_case(item.as_bytes()))
     }
 }

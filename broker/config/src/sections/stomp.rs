@@ -75,6 +75,15 @@ pub(super) const SECTION: Section = Section {
                     &mut c.stomp.session.frame_bytes_max,
                 )
             }),
+        key("warren.stomp.max_backlog_messages")
+            .default("100000")
+            .about("The default `x-max-length` of a subscription's private queue.")
+            .sets(|c, v| put(backlog(v), &mut c.stomp.session.backlog_messages_max)),
+        key("warren.stomp.max_backlog_bytes")
+            .default("64MiB")
+            .unit(Unit::Bytes)
+            .about("The default `x-max-length-bytes` of a subscription's private queue.")
+            .sets(|c, v| put(backlog(v), &mut c.stomp.session.backlog_bytes_max)),
         key("web_stomp.ws_frame")
             .default("text")
             .about(
@@ -84,13 +93,14 @@ pub(super) const SECTION: Section = Section {
             .sets(|c, v| put(one_of(v, FRAME_TYPES), &mut c.stomp.prefers_text_frames)),
         key("web_stomp.use_http_auth")
             .default("false")
-            .about(
-                "Clients without a `login` header log in with their HTTP request's Basic \
-                 credentials.",
-            )
+            .about("Basic credentials in the HTTP request replace those in `CONNECT`.")
             .sets(|c, v| put(boolean(v), &mut c.stomp.uses_http_auth)),
         key("web_stomp.port")
             .about("Another name for `web_stomp.tcp.port`.")
             .sets(|c, v| put_some(port(v), &mut c.protocols.web_stomp.plain.port)),
     ],
 };
+
+fn backlog(value: &toml::Value) -> Result<i64, String> {
+    integer(value, 1, 1 << 50)
+}

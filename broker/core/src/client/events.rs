@@ -155,8 +155,14 @@ fn respond(
     let pending = client.pending_login();
     if pending.is_some_and(|it| it.stage == Stage::Counting(token)) {
         login::open(session, cx);
-    } else if let Some(at) = client.leaving.iter().position(|it| *it == token) {
-        client.leaving.swap_remove(at);
+    } else if let Some(at) = client.leaving.iter().position(|it| it.0 == token) {
+        client.leaving[at].1 -= 1;
+        client.leaving = client
+            .leaving
+            .iter()
+            .copied()
+            .filter(|it| it.1 > 0)
+            .collect();
         client.renew_drain_deadline(cx.now);
         // Retries failed deletions, unless shard 0 is still unavailable.
         if client.leaving.is_empty() && response != Response::NotCommitted {

@@ -202,7 +202,8 @@ impl<P> Client<P> {
         if self.login.is_some() {
             let (token, topology) = (self.endpoint.token(0), cx.env.topology);
             let answers = operations::end_session(topology, self.endpoint.id, token, cx.work);
-            self.leaving.extend(std::iter::repeat_n(token, answers));
+            let added = (answers > 0).then_some((token, answers));
+            self.leaving = self.leaving.iter().copied().chain(added).collect();
         }
     }
 }

@@ -84,8 +84,8 @@ pub struct Client<P = ()> {
     /// The bytes of all [`Outgoing::Reply`] entries, which no credit window limits.
     reply_bytes: usize,
     operations: BTreeMap<Token, Box<Control>>,
-    /// One token for each pending deletion of the connection's exclusive queues.
-    leaving: Vec<Token>,
+    /// The number of pending deletions of the connection's exclusive queues, by their token.
+    leaving: Box<[(Token, usize)]>,
     /// The time of the last input or event.
     active: Instant,
     /// Whether the connection counts towards a limit, and is therefore reported to the other nodes.
@@ -123,7 +123,7 @@ impl Client {
             lookups: None,
             reply_bytes: 0,
             operations: BTreeMap::new(),
-            leaving: Vec::new(),
+            leaving: Box::default(),
             active: now,
             is_counted: false,
             is_released: false,

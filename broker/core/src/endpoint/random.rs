@@ -7,19 +7,23 @@ use sha2::{Digest as _, Sha256};
 /// A random number generator. Each number is a hash of the secret seed and a counter.
 #[derive(Clone, Debug)]
 pub(crate) struct Random {
-    seed: u128,
+    /// The alignment of a `u128` would add padding to every session.
+    seed: [u8; 16],
     drawn: u64,
 }
 
 impl Random {
     pub(crate) fn new(seed: u128) -> Self {
-        Self { seed, drawn: 0 }
+        Self {
+            seed: seed.to_le_bytes(),
+            drawn: 0,
+        }
     }
 
     fn bytes(&mut self) -> [u8; 16] {
         self.drawn += 1;
         let hash = Sha256::new()
-            .chain_update(self.seed.to_le_bytes())
+            .chain_update(self.seed)
             .chain_update(self.drawn.to_le_bytes())
             .finalize();
         let mut bytes = [0; 16];

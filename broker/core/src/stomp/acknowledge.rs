@@ -4,11 +4,10 @@
 
 use warren_protocol::stomp::{self, Head, HeadWriter, Version};
 
+use super::StompSession;
 use super::error::{Error, shown};
 use super::headers::flag;
-use super::subscribe::AckMode;
-use super::transaction::Mode;
-use super::{CHANNEL, StompSession};
+use super::subscribe::{AckMode, Subscription};
 use crate::endpoint::consumer::settle::unknown_tag;
 use crate::endpoint::context::StepContext;
 use crate::shard::input::Verdict;
@@ -35,13 +34,45 @@ fn parse_message_id<'a>(id: &'a [u8], session: &str) -> Option<(&'a [u8], u64)> 
     Some((rest.strip_suffix(SEPARATOR)?, stomp::number(tag)?))
 }
 
+/// A valid `ACK` or `NACK`.
+pub(super) struct Acknowledgement {
+    /// The holder number of the subscription.
+    pub(super) number: u32,
+    pub(super) tag: u64,
+    pub(super) verdict: Verdict,
+}
+
+impl Subscription {
+    /// Removes the delivery tags that an acknowledgement of `tag` covers.
+    pub(super) fn take_tags(&mut self, tag: u64) -> impl Iterator<Item = u64> {
+        let first = match self.ack {
+            AckMode::Cumulative => 0,
+            AckMode::Auto | AckMode::Individual => tag,
+        };
+        self.unacked.extract_if(first..=tag, |_| true)
+    }
+}
+
 impl StompSession {
     pub(super) fn acknowledge(
         &mut self,
         head: &Head<'_>,
-        mut mode: Mode<'_>,
         cx: &mut StepContext<'_, '_>,
     ) -> Result<(), Error> {
+        let ack = self.read_acknowledgement(head)?;
+        if let Some(subscription) = self.subscriptions.get_mut(&ack.number) {
+            for tag in subscription.take_tags(ack.tag) {
+                self.channel.settle(tag, ack.verdict, &mut self.client, cx);
+            }
+        }
+        self.answer(head);
+        Ok(())
+    }
+
+    pub(super) fn read_acknowledgement(
+        &mut self,
+        head: &Head<'_>,
+    ) -> Result<Acknowledgement, Error> {
         let header = if self.version >= Version::V1_2 {
             "id"
         } else {
@@ -61,31 +92,17 @@ impl StompSession {
             }
             _ => Verdict::Reject,
         };
-        let number = self.client.endpoint.holders.find(CHANNEL, consumer_tag);
-        let Some(subscription) = number.and_then(|it| self.subscriptions.get_mut(&it)) else {
+        let Some((number, subscription)) = self.find(consumer_tag) else {
             let detail = format!("Message with id \"{}\" has no subscription", shown(id));
             return Err(Error::new("Subscription not found", detail));
         };
         if !subscription.unacked.contains(&tag) {
             return Err(unknown_tag(tag).into());
         }
-        if matches!(mode, Mode::Check) {
-            return Ok(());
-        }
-        let first = if subscription.ack == AckMode::Cumulative {
-            0
-        } else {
-            tag
-        };
-        for tag in subscription.unacked.extract_if(first..=tag, |_| true) {
-            if let Mode::Commit(settles) = &mut mode {
-                let entry = self.channel.consumers.unacked.take(tag);
-                settles.extend(entry.map(|entry| (entry, verdict)));
-            } else {
-                self.channel.settle(tag, verdict, &mut self.client, cx);
-            }
-        }
-        self.answer(head);
-        Ok(())
+        Ok(Acknowledgement {
+            number,
+            tag,
+            verdict,
+        })
     }
 }

@@ -14,7 +14,7 @@ use crate::endpoint::context::StepContext;
 /// The shortest heartbeat interval that the server agrees to, as in RabbitMQ.
 const INTERVAL_MILLIS_MIN: u32 = 1000;
 /// A client may be silent for this many heartbeat intervals.
-const SILENT_INTERVALS: u64 = 3;
+pub(super) const SILENT_INTERVALS: u64 = 3;
 
 /// State that is needed only until the connection is open.
 pub(super) struct Connecting {
@@ -70,6 +70,10 @@ impl StompSession {
         cx: &mut StepContext<'_, '_>,
     ) {
         let options = &self.options;
+        let login = match options.forces_default_login {
+            true => options.default_login.clone(),
+            false => login,
+        };
         let claimed = match &login {
             Some(login) => format!("user '{}'", shown(login.user.as_bytes())),
             None => "a client without a 'login' header".to_owned(),

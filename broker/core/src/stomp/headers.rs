@@ -76,6 +76,9 @@ pub(super) fn to_properties(head: &Head<'_>, reply_queue: Option<&[u8]>) -> Resu
                 return Err(Error::new("Invalid header", detail));
             }
             _ => {
+                if table.is_empty() {
+                    table.reserve(head.bytes);
+                }
                 put_short(&mut table, name, name)?;
                 table.put_u8(b'S');
                 put_long(&mut table, value);

@@ -8,12 +8,14 @@ use warren_protocol::stomp::{self, Head};
 
 use super::StompSession;
 use super::error::Error;
-use super::transaction::Mode;
+use super::send::Mode;
 use crate::client::{LOGIN_BYTES_MAX, Lifecycle as _};
 use crate::endpoint::context::StepContext;
 
 /// An incomplete frame is collected once this many of its bytes have arrived.
 const PARTIAL_BYTES: usize = 16 * 1024;
+/// A shorter incomplete head is parsed after every read.
+const LONG_HEAD_BYTES: usize = 1024;
 
 /// A frame whose body has arrived only in part.
 pub(super) struct PartialFrame {
@@ -40,6 +42,16 @@ pub(super) enum Stop {
     /// Reading has paused, and the frame has to be handled again afterwards.
     Later,
     Failed(Error),
+}
+
+impl Stop {
+    /// Lets a failure close the connection.
+    pub(super) fn fatal(self) -> Self {
+        match self {
+            Self::Later => Self::Later,
+            Self::Failed(error) => Self::Failed(error.fatal()),
+        }
+    }
 }
 
 impl<E: Into<Error>> From<E> for Stop {
@@ -76,7 +88,7 @@ impl StompSession {
     }
 
     fn take_frame(&mut self, input: &[u8], cx: &mut StepContext<'_, '_>) -> Result<usize, Error> {
-        let Some(head) = Head::parse(input, self.version)? else {
+        let Some(head) = self.parse_head(input)? else {
             return Ok(0);
         };
         if self.options.implicit_connect && !self.client.is_open() && !is_connect(&head) {
@@ -104,6 +116,21 @@ impl StompSession {
         self.collect(&mut partial, input, cx)?;
         self.partial = Some(partial);
         Ok(input.len())
+    }
+
+    /// Parses a long head at most once per line, because a slow client would cost quadratic time.
+    #[inline]
+    fn parse_head<'a>(&mut self, input: &'a [u8]) -> Result<Option<Head<'a>>, Error> {
+        let is_same_line = |new: &[u8]| !new.contains(&b'\n') && !new.contains(&0);
+        let is_unchanged = self.head_bytes_seen >= LONG_HEAD_BYTES
+            && input.len() < stomp::HEAD_BYTES_MAX
+            && input.get(self.head_bytes_seen..).is_some_and(is_same_line);
+        let head = match is_unchanged {
+            true => None,
+            false => Head::parse(input, self.version)?,
+        };
+        self.head_bytes_seen = if head.is_none() { input.len() } else { 0 };
+        Ok(head)
     }
 
     fn continue_frame(
@@ -172,7 +199,8 @@ impl StompSession {
             }
             "SEND" | "ACK" | "NACK" => match head.get("transaction") {
                 Some(id) => self.add_to_transaction(id, frame, cx),
-                None => self.apply(frame, Mode::Now, cx),
+                None if head.command == "SEND" => self.send(frame, Mode::Now, cx),
+                None => Ok(self.acknowledge(head, cx)?),
             },
             "SUBSCRIBE" => self.subscribe(head, cx),
             "UNSUBSCRIBE" => self.unsubscribe(head, cx),

@@ -25,7 +25,7 @@ use std::sync::Arc;
 
 use warren_protocol::stomp::{HEARTBEAT, Version};
 
-use self::connect::Connecting;
+use self::connect::{Connecting, SILENT_INTERVALS};
 use self::input::PartialFrame;
 use self::queues::Stage;
 use self::receipts::Receipts;
@@ -57,6 +57,8 @@ pub struct StompSession {
     name: String,
     connecting: Option<Box<Connecting>>,
     partial: Option<Box<PartialFrame>>,
+    /// The unconsumed bytes that are known to be an incomplete head.
+    head_bytes_seen: usize,
     wait: Option<Wait>,
     /// The results of the operations that the current frame has already run.
     results: Vec<(Stage, Result<Answer, Exception>)>,
@@ -98,6 +100,7 @@ impl StompSession {
             name: String::new(),
             connecting: None,
             partial: None,
+            head_bytes_seen: 0,
             wait: None,
             results: Vec::new(),
             receipts: Receipts::default(),
@@ -131,6 +134,8 @@ impl Handler for StompSession {
     }
 
     fn describe(&self, info: &mut SessionInfo) {
+        let of_client = self.client.heartbeat.silence_max_ms() / SILENT_INTERVALS / 1000;
+        info.heartbeat = info.heartbeat.max(of_client);
         info.channels.push(self.channel.info());
     }
 

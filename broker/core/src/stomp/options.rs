@@ -7,6 +7,8 @@ use crate::auth::Login;
 pub struct StompOptions {
     /// The credentials of a client without a `login` header. Without them, it is anonymous.
     pub default_login: Option<Login>,
+    /// Whether `default_login` also replaces the credentials in `CONNECT`.
+    pub forces_default_login: bool,
     /// The vhost of a client without a `host` header.
     pub default_vhost: String,
     /// The exchange of `/topic/` destinations.
@@ -21,12 +23,16 @@ pub struct StompOptions {
     pub hide_server_info: bool,
     /// The maximum size of a frame. The maximum message size also applies to its body.
     pub frame_bytes_max: usize,
+    /// The default length limits of a subscription's private queue, which is in memory.
+    pub backlog_messages_max: i64,
+    pub backlog_bytes_max: i64,
 }
 
 impl Default for StompOptions {
     fn default() -> Self {
         Self {
             default_login: None,
+            forces_default_login: false,
             default_vhost: "/".to_owned(),
             topic_exchange: "amq.topic".to_owned(),
             certificate_login: false,
@@ -34,6 +40,8 @@ impl Default for StompOptions {
             nack_requeues: true,
             hide_server_info: false,
             frame_bytes_max: usize::MAX,
+            backlog_messages_max: 100_000,
+            backlog_bytes_max: 64 << 20,
         }
     }
 }

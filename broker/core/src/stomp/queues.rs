@@ -10,7 +10,7 @@ use super::destination::Destination;
 use super::error::Error;
 use super::headers::{flag, number};
 use super::input::{Stop, pass};
-use super::{CHANNEL, StompSession, Wait};
+use super::{CHANNEL, StompOptions, StompSession, Wait};
 use crate::auth::access::{Access, Resource};
 use crate::client::{Need, Started};
 use crate::definitions::{Bind, DeclareQueue, DestinationKind};
@@ -117,8 +117,8 @@ impl StompSession {
         cx: &mut StepContext<'_, '_>,
     ) -> Result<Vec<u8>, Stop> {
         let (exchange, key) = destination.address(&self.options.topic_exchange);
-        let queue =
-            subscription_queue(key, matches!(destination, Destination::Exchange(..)), head)?;
+        let is_exchange = matches!(destination, Destination::Exchange(..));
+        let queue = subscription_queue(key, is_exchange, head, &self.options)?;
         // The exchange is checked first, so that a mistyped name leaves no durable queue behind.
         let need = Need::Resource(Access::Read, Resource::Exchange(exchange));
         pass(self.client.may_start_request(&[need], cx))?;
@@ -154,7 +154,13 @@ pub(super) fn shared_queue(name: &[u8], head: &Head<'_>) -> Result<DeclareQueue,
 }
 
 /// A server-named exclusive queue, whose declaration needs no replicated write (decision 0003).
-pub(super) fn private_queue(arguments: FieldTable) -> DeclareQueue {
+/// It always has a length limit, because one stalled browser must not cause a memory alarm.
+pub(super) fn private_queue(mut arguments: FieldTable, options: &StompOptions) -> DeclareQueue {
+    if arguments.get("x-max-length").is_none() && arguments.get("x-max-length-bytes").is_none() {
+        arguments = arguments
+            .with("x-max-length", options.backlog_messages_max)
+            .with("x-max-length-bytes", options.backlog_bytes_max);
+    }
     DeclareQueue {
         name: Vec::new(),
         passive: false,
@@ -174,6 +180,7 @@ fn subscription_queue(
     key: &[u8],
     is_exclusive_by_default: bool,
     head: &Head<'_>,
+    options: &StompOptions,
 ) -> Result<DeclareQueue, Error> {
     let (durable, arguments) = (is_durable(head)?, arguments(head)?);
     let exclusive = flag(head, "exclusive")?.unwrap_or(is_exclusive_by_default);
@@ -181,7 +188,10 @@ fn subscription_queue(
         (Some(name), _) if (1..=255).contains(&name.len()) => name.to_vec(),
         (Some(_), _) => return Err(Error::invalid_header("x-queue-name", "1 to 255 bytes long")),
         (None, _) if exclusive || !durable => {
-            return Ok(private_queue(arguments.with("x-name-prefix", PREFIX)));
+            return Ok(private_queue(
+                arguments.with("x-name-prefix", PREFIX),
+                options,
+            ));
         }
         (None, Some(id)) => durable_name(key, id),
         (None, None) => {

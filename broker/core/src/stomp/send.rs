@@ -5,16 +5,25 @@ use warren_protocol::Properties;
 use super::destination::{Destination, TEMP_QUEUE};
 use super::input::{Frame, Stop, pass};
 use super::queues::{Stage, shared_queue};
-use super::transaction::Mode;
 use super::{StompSession, headers};
 use crate::endpoint::context::StepContext;
 use crate::endpoint::producer::Publish;
+
+/// The way in which a `SEND` is applied.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Mode {
+    Now,
+    /// The frame is only checked, because it belongs to a transaction.
+    Check,
+    /// The frame's transaction is being committed.
+    Commit,
+}
 
 impl StompSession {
     pub(super) fn send(
         &mut self,
         frame: &Frame<'_>,
-        mode: &Mode<'_>,
+        mode: Mode,
         cx: &mut StepContext<'_, '_>,
     ) -> Result<(), Stop> {
         let (head, destination) = (&frame.head, Destination::of(&frame.head)?);
@@ -35,7 +44,7 @@ impl StompSession {
         };
         let (client, channel) = (&mut self.client, &mut self.channel);
         pass(client.may_start_publish(&publish, properties, cx))?;
-        if matches!(mode, Mode::Check) {
+        if mode == Mode::Check {
             client.endpoint.validate(&publish, properties, None, cx)?;
             if !exchange.is_empty() {
                 cx.vhost(&client.endpoint, exchange)?
@@ -44,7 +53,7 @@ impl StompSession {
             return Ok(());
         }
         let mut seq = self.receipts.reserve(head, &mut channel.confirms);
-        if seq.is_none() && matches!(mode, Mode::Commit(_)) {
+        if seq.is_none() && mode == Mode::Commit {
             // The receipt of the commit waits for all earlier numbers.
             seq = Some(channel.confirms.issue());
         }

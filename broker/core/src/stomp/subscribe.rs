@@ -110,7 +110,8 @@ impl StompSession {
         if let Some((number, _)) = self.find(&tag) {
             return Ok(&self.subscriptions[&number].queue);
         }
-        let queue = self.declare(Stage::ReplyQueue, private_queue(FieldTable::new()), cx)?;
+        let queue = private_queue(FieldTable::new(), &self.options);
+        let queue = self.declare(Stage::ReplyQueue, queue, cx)?;
         let request = Subscribe {
             queue: &queue,
             tag: &tag,

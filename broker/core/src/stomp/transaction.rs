@@ -10,8 +10,10 @@ use std::collections::VecDeque;
 
 use warren_protocol::stomp::Head;
 
+use super::acknowledge::Acknowledgement;
 use super::error::{Error, shown};
 use super::input::{Frame, Stop, pass};
+use super::send::Mode;
 use super::{CHANNEL, StompSession, Wait};
 use crate::client::Lifecycle as _;
 use crate::endpoint::consumer::unacked::Unacked;
@@ -22,41 +24,18 @@ use crate::shard::input::Verdict;
 /// The memory of a transaction or of one of its frames, without their text.
 const ENTRY_BYTES: usize = 128;
 
-/// The way in which a `SEND`, `ACK` or `NACK` is applied.
-pub(super) enum Mode<'a> {
-    Now,
-    /// The frame is only checked, because it belongs to a transaction.
-    Check,
-    /// The frame's transaction is being committed, and collects its settlements.
-    Commit(&'a mut Vec<(Unacked, Verdict)>),
-}
-
 #[derive(Default)]
 pub(super) struct Transaction {
+    /// The `SEND` frames.
     frames: VecDeque<Box<[u8]>>,
+    /// The commit turns them into `settles`.
+    acknowledgements: Vec<Acknowledgement>,
     settles: Vec<(Unacked, Verdict)>,
     /// The bytes that count towards the memory budget.
     bytes: usize,
 }
 
 impl StompSession {
-    pub(super) fn apply(
-        &mut self,
-        frame: &Frame<'_>,
-        mode: Mode<'_>,
-        cx: &mut StepContext<'_, '_>,
-    ) -> Result<(), Stop> {
-        let is_transactional = !matches!(mode, Mode::Now);
-        let applied = match frame.head.command {
-            "SEND" => self.send(frame, &mode, cx),
-            _ => self.acknowledge(&frame.head, mode, cx).map_err(Stop::from),
-        };
-        match applied {
-            Err(Stop::Failed(error)) if is_transactional => Err(error.fatal().into()),
-            other => other,
-        }
-    }
-
     pub(super) fn begin(&mut self, head: &Head<'_>) -> Result<(), Stop> {
         let id = id_of(head)?;
         if self.transactions.contains_key(id) {
@@ -77,7 +56,16 @@ impl StompSession {
         if !self.transactions.contains_key(id) {
             return Err(unknown(id).into());
         }
-        self.apply(frame, Mode::Check, cx)?;
+        if frame.head.command != "SEND" {
+            let ack = self
+                .read_acknowledgement(&frame.head)
+                .map_err(Error::fatal)?;
+            self.grow_transaction(id, 0)?.acknowledgements.push(ack);
+            // As in RabbitMQ, only the receipt of a `SEND` waits for the commit.
+            self.answer(&frame.head);
+            return Ok(());
+        }
+        self.send(frame, Mode::Check, cx).map_err(Stop::fatal)?;
         let transaction = self.grow_transaction(id, frame.raw.len())?;
         transaction.frames.push_back(frame.raw.into());
         Ok(())
@@ -119,20 +107,43 @@ impl StompSession {
         Ok(())
     }
 
+    /// Takes the deliveries that a transaction settles. This precedes its first publish, because a
+    /// client that repeats a failed commit would duplicate the published messages.
+    fn take_deliveries(&mut self, transaction: &mut Transaction) -> Result<(), Error> {
+        let is_valid = |ack: &Acknowledgement| {
+            let subscription = self.subscriptions.get(&ack.number);
+            subscription.is_some_and(|it| it.unacked.contains(&ack.tag))
+        };
+        if !transaction.acknowledgements.iter().all(is_valid) {
+            let detail = "a message of the transaction was settled, or its subscription has ended";
+            return Err(Error::new("Bad transaction", detail).fatal());
+        }
+        for ack in std::mem::take(&mut transaction.acknowledgements) {
+            if let Some(subscription) = self.subscriptions.get_mut(&ack.number) {
+                let unacked = &mut self.channel.consumers.unacked;
+                let entries = subscription
+                    .take_tags(ack.tag)
+                    .filter_map(|it| unacked.take(it));
+                transaction
+                    .settles
+                    .extend(entries.map(|it| (it, ack.verdict)));
+            }
+        }
+        Ok(())
+    }
+
     /// Applies the remaining frames of a transaction, within the limits of flow control.
     fn apply_frames(
         &mut self,
         transaction: &mut Transaction,
         cx: &mut StepContext<'_, '_>,
     ) -> Result<(), Stop> {
+        self.take_deliveries(transaction)?;
         while let Some(raw) = transaction.frames.front() {
             pass(!self.is_stalled())?;
             if let Some(head) = Head::parse(raw, self.version)? {
-                self.apply(
-                    &Frame { head, raw },
-                    Mode::Commit(&mut transaction.settles),
-                    cx,
-                )?;
+                self.send(&Frame { head, raw }, Mode::Commit, cx)
+                    .map_err(Stop::fatal)?;
             }
             self.results.clear();
             transaction.frames.pop_front();

@@ -32,6 +32,7 @@ use crate::endpoint::{EndpointOptions, Env, Peer, ReplyDirectory};
 use crate::ids::{QueueId, SessionId, Token};
 use crate::node::{self, Destination, Driver, LaneInput, LaneOutputs, NodeTask, Notice};
 use crate::operations::NodeIncarnation;
+use crate::operations::cleanups::Cleanup;
 use crate::protocol::Protocol;
 use crate::session::Session;
 use crate::shard::input::Input;
@@ -90,6 +91,8 @@ pub(crate) struct World {
     pub(crate) asked: Vec<String>,
     /// Events for sessions that the test drives itself.
     pub(crate) other_events: Vec<Event>,
+    /// The cleanups that a real node would run.
+    pub(crate) cleanups: Vec<Cleanup>,
     sweep: PolicyUpdates,
 }
 
@@ -113,6 +116,7 @@ impl World {
             catching_up: Vec::new(),
             asked: Vec::new(),
             other_events: Vec::new(),
+            cleanups: Vec::new(),
             sweep: PolicyUpdates::default(),
         };
         world.topology.set_cluster_version(LOSSLESS_SINCE);
@@ -719,7 +723,8 @@ impl Driver for World {
             NodeTask::CloseSessions(deletion) => {
                 self.send_to_all_sessions(&Event::Deleted([deletion].into()));
             }
-            _ => {}
+            NodeTask::Cleanup(cleanup) => self.cleanups.push(cleanup),
+            NodeTask::NewIncarnation => {}
         }
     }
 

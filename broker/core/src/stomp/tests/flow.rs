@@ -95,3 +95,32 @@ fn lookup_on_another_node_covers_only_the_frames_that_had_arrived() {
         assert_eq!(node.brief(client, &[]), replies);
     }
 }
+
+#[test]
+fn slow_subscriber_keeps_only_its_newest_messages() {
+    for (limit, next) in [("", "d"), ("|x-max-length:2", "c")] {
+        let mut node = Node::new();
+        node.stomp.backlog_messages_max = 1;
+        let client = node.client();
+        let subscribe =
+            format!("SUBSCRIBE|destination:/topic/t|ack:client|prefetch-count:1{limit}");
+        assert_eq!(node.ask(client, &[&subscribe]), NOTHING);
+        let first = node.one(client, "SEND|destination:/topic/t||a");
+        for body in ["b", "c", "d"] {
+            node.ask(client, &[&format!("SEND|destination:/topic/t||{body}")]);
+        }
+        let ack = format!("ACK|id:{}", header(&first, "ack"));
+        assert_eq!(node.brief(client, &[&ack]), [next]);
+    }
+}
+
+#[test]
+fn long_head_in_pieces_and_a_second_nul_are_accepted() {
+    let mut node = Node::new();
+    let (client, value) = (node.client(), "x".repeat(3000));
+    let frame = encode(&format!("SEND|destination:q1|long:{value}||a\0"));
+    for piece in frame.repeat(2).as_bytes().chunks(70) {
+        node.bytes(client, piece);
+    }
+    assert_eq!(node.drain("q1"), ["a", "a"]);
+}

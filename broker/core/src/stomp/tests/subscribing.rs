@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::endpoint::event::Event;
+use crate::operations::cleanups::Cleanup;
 
 #[test]
 fn cumulative_ack_covers_only_its_own_subscription() {
@@ -87,9 +88,13 @@ fn queue_of_a_topic_subscription_is_deleted_when_the_client_unsubscribes() {
             client,
             &[&format!("SUBSCRIBE|id:1|destination:/topic/a|ack:{mode}")],
         );
-        assert!(node.has_queue("stomp-subscription-"));
+        assert!(node.cleanups.is_empty());
         assert_eq!(node.ask(client, &["UNSUBSCRIBE|id:1"]), NOTHING);
-        assert!(!node.has_queue("stomp-subscription-"));
+        let Some(Cleanup::Remove { queue, .. }) = node.cleanups.pop() else {
+            panic!("the queue stays with ack:{mode}");
+        };
+        let queue = node.topology.queue(queue).expect("still has its row");
+        assert!(queue.name.starts_with(b"stomp-subscription-"));
     }
 }
 

@@ -12,8 +12,8 @@ fn forwarding(node: &mut Node) -> usize {
     let client = node.client();
     node.ask(client, &["SEND|destination:q1||in"]);
     let message = node.one(client, "SUBSCRIBE|destination:q1|ack:client");
-    let ack = format!("ACK|transaction:t|id:{}", header(&message, "ack"));
-    assert_eq!(node.ask(client, &[BEGIN, &ack, SEND]), NOTHING);
+    let ack = format!("ACK|transaction:t|receipt:a|id:{}", header(&message, "ack"));
+    assert_eq!(node.brief(client, &[BEGIN, SEND, &ack]), ["receipt a"]);
     assert_eq!(node.drain("q2"), NOTHING);
     client
 }
@@ -28,6 +28,12 @@ fn only_a_successful_commit_takes_effect() {
             &["ABORT|transaction:t|receipt:a"],
             false,
             "receipt a",
+            [1, 0],
+        ),
+        (
+            &["UNSUBSCRIBE|destination:q1", COMMIT],
+            false,
+            "error Bad transaction",
             [1, 0],
         ),
         (
@@ -75,4 +81,19 @@ fn transaction_beyond_the_memory_limit_closes_the_connection() {
         node.brief(client, &[SEND; 10]),
         ["error precondition_failed"]
     );
+}
+
+#[test]
+fn cumulative_acknowledgements_of_a_transaction_may_overlap() {
+    let mut node = Node::new();
+    let client = node.client();
+    node.ask(client, &["SEND|destination:q1||in"; 2]);
+    let messages = node.ask(client, &["SUBSCRIBE|destination:q1|ack:client"]);
+    let ack = |at: usize| format!("ACK|transaction:t|id:{}", header(&messages[at], "ack"));
+    assert_eq!(
+        node.brief(client, &[BEGIN, &ack(1), &ack(0), COMMIT]),
+        ["receipt c"]
+    );
+    node.disconnect(client);
+    assert_eq!(node.drain("q1"), NOTHING);
 }

@@ -117,7 +117,7 @@ impl HolderTable {
             return Vec::new();
         };
         let own = unreported.deliveries.extract_if(own, |_, _| true);
-        Vec::from_iter(own.map(|((_, queue, auto_ack), it)| {
+        let traffic = Vec::from_iter(own.map(|((_, queue, auto_ack), it)| {
             let count = match auto_ack {
                 true => Count::DeliverNoAck,
                 false => Count::Deliver,
@@ -126,6 +126,11 @@ impl HolderTable {
             traffic[Count::Redeliver] = it.redelivered.into();
             traffic[Count::Ack] = it.acked.into();
             (queue, traffic)
-        }))
+        }));
+        // An emptied map keeps its node, which every idle subscriber would pay for.
+        if unreported.deliveries.is_empty() {
+            unreported.deliveries = BTreeMap::new();
+        }
+        traffic
     }
 }
