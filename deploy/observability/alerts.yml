@@ -139,10 +139,14 @@ groups:
           summary: "Cluster {{ $labels.job }} lost messages: {{ $labels.reason }}."
           runbook: docs/operate/runbook.md#warrenmessageslost
       # These reasons usually mean a mistake in the topology. The others, such as `expired`, are usually intended.
+      # So are MQTT and STOMP topics without subscribers.
       - alert: WarrenMessagesDiscarded
         expr: |
           sum by (namespace, job, reason) (increase(warren_messages_discarded_total{
-            reason=~"unroutable|delivery_limit|dead_letter_unroutable|dead_letter_cycle"}[15m])) > 0
+            reason=~"delivery_limit|dead_letter_unroutable|dead_letter_cycle"}[15m])) > 0
+          or sum by (namespace, job, reason) (increase(warren_messages_discarded_total{reason="unroutable"}[15m])) > 0
+          and on (namespace, job)
+          increase(rabbitmq_global_messages_unroutable_dropped_total{protocol="amqp091"}[15m]) > 0
         labels: {severity: warning}
         annotations:
           summary: "Cluster {{ $labels.job }} discarded messages: {{ $labels.reason }}."
@@ -251,7 +255,7 @@ groups:
           runbook: docs/operate/runbook.md#warrenqueuebacklogunusual
       - alert: WarrenQueueConsumersGone
         expr: |
-          warren:queue_messages_ready > 0
+          warren:queue_messages_ready{queue!~"mqtt-subscription-.*"} > 0
           and warren:queue_consumers == 0
           and quantile_over_time(0.05, warren:queue_consumers[1d] offset 6h) >= 1
         for: 10m

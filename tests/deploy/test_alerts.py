@@ -99,6 +99,8 @@ NODE_CASES: dict[str, Case] = {
         {
             'warren_messages_discarded_total{reason="delivery_limit"}': TURNS_ON,
             'warren_messages_discarded_total{reason="expired"}': "0+1x70",
+            'warren_messages_discarded_total{reason="unroutable"}': "0+1x70",
+            'rabbitmq_global_messages_unroutable_dropped_total{protocol="mqtt50"}': "0+1x70",
         },
     ),
     "WarrenCorruptMessages": (9, 10, {"warren_messages_damaged_total": TURNS_ON}),
@@ -165,6 +167,8 @@ QUEUE_CASES: dict[str, Case] = {
             f'{CONSUMERS}{{queue="orders"}}': "2x383 0x6",
             f'{DEPTH}{{queue="dead-letters"}}': "5x390",
             f'{CONSUMERS}{{queue="dead-letters"}}': "0x390",
+            f'{DEPTH}{{queue="mqtt-subscription-lampqos1"}}': "5x390",
+            f'{CONSUMERS}{{queue="mqtt-subscription-lampqos1"}}': "1x383 0x6",
         },
     ),
     "WarrenQueueTrafficDropped": (

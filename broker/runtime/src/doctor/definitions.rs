@@ -132,13 +132,15 @@ fn check_clients<'a>(view: &'a View, groups: &mut Groups<'a>) {
         if is_administrator(&view.topology, user) {
             add(
                 checks::ADMINISTRATOR_CLIENT,
-                "AMQP connection(s) use an administrator",
+                "connection(s) use an administrator",
             );
         }
+        // MQTT and STOMP request a confirm per message, and devices have only one connection.
+        let is_amqp = connection.other_protocol.is_none();
         let publishers = || {
             channels
                 .iter()
-                .filter(|it| it.traffic()[Count::Publish] > 0)
+                .filter(move |it| is_amqp && it.traffic()[Count::Publish] > 0)
         };
         if publishers().any(|it| !it.confirm && !it.transactional) {
             add(

@@ -9,7 +9,7 @@ use warren_broker_core::topology::{Queue, Topology};
 use super::finding::{Health, ShardState};
 use super::kinds::Kind;
 use super::mutes::Mutes;
-use super::symptoms::{backlog_kind, is_user_queue};
+use super::symptoms::{backlog_kind, is_loss, is_user_queue};
 use super::workload::CAUSES_OF_GROWTH;
 use crate::broker::statistics::View;
 use crate::broker::statistics::report::Queues;
@@ -54,7 +54,8 @@ impl QueueProblems {
         let mut kinds = Vec::from_iter(backlog.and_then(|it| backlog_kind(topology, queue, &it)));
         for report in reports {
             let discards = report.discards.as_ref().and_then(|it| it.get(id));
-            if is_watched && discards.is_some_and(|it| it.is_losing(self.now_ms / 1000)) {
+            let recent = discards.filter(|it| is_watched && it.is_losing(self.now_ms / 1000));
+            if recent.is_some_and(|it| is_loss(queue, it.recent_reasons())) {
                 kinds.push(Kind::MessagesDiscarded);
             }
             let troubles = &report.troubles;

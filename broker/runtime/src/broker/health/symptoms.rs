@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use warren_api::admin_v1::Link;
-use warren_broker_core::definitions::{Overflow, QueueKind};
+use warren_broker_core::definitions::{Overflow, QueueKind, mqtt};
 use warren_broker_core::discards::{Discard, Discards};
 use warren_broker_core::endpoint::counters::Count;
 use warren_broker_core::ids::QueueId;
@@ -244,11 +244,13 @@ impl Watcher {
         ids
     }
 
-    /// A publisher that gets its message back is informed, so only dropped messages count.
+    /// A publisher that gets its message back is informed, so only dropped messages count. A topic
+    /// of MQTT or STOMP often has no subscriber.
     fn add_unroutable(&mut self, sample: Sample<'_>, list: &mut Shortlist<'_>) {
         let mut before = std::mem::take(&mut self.unroutable);
         for exchange in sample.exchanges {
-            let total = exchange.traffic.0[Count::DropUnroutable];
+            let dropped = exchange.traffic.0[Count::DropUnroutable];
+            let total = dropped.saturating_sub(exchange.without_subscriber);
             // Events and traces are published whether or not a queue is bound.
             let counts = total > 0 && !exchange.name.starts_with(b"amq.rabbitmq.");
             let Some(vhost) = sample.topology.vhost(&exchange.vhost).filter(|_| counts) else {
@@ -354,6 +356,17 @@ pub(super) fn is_user_queue(queue: &Queue) -> bool {
     queue.row.kind != QueueKind::Stream && !queue.is_own()
 }
 
+/// The queue of a persistent MQTT session exists to keep messages while its device is offline.
+fn is_mqtt_session(queue: &Queue) -> bool {
+    mqtt::client_of(&queue.name).is_some()
+}
+
+/// Whether discards with these reasons are a problem. Messages for an offline device may expire.
+pub(super) fn is_loss(queue: &Queue, mut reasons: impl Iterator<Item = Discard>) -> bool {
+    queue.row.kind != QueueKind::Stream
+        && !(is_mqtt_session(queue) && reasons.all(|it| it == Discard::Expired))
+}
+
 fn user_queue(topology: &Topology, id: QueueId) -> Option<&Arc<Queue>> {
     topology.queue(id).filter(|it| is_user_queue(it))
 }
@@ -381,7 +394,8 @@ pub(super) fn backlog_kind(
     }
     // A retry queue has no consumers by design, because its messages expire into another queue.
     let is_retry_queue = options.message_ttl.is_some() && options.dead_letters.is_some();
-    (levels.ready > 0 && levels.consumers == 0 && !is_retry_queue).then_some(Kind::NoConsumers)
+    let needs_consumers = !is_retry_queue && !is_mqtt_session(queue);
+    (levels.ready > 0 && levels.consumers == 0 && needs_consumers).then_some(Kind::NoConsumers)
 }
 
 /// Whether the queue's consumer may be restarting, or a client polls it with `basic.get`.
@@ -415,7 +429,9 @@ fn add_discards(sample: Sample<'_>, list: &mut Shortlist<'_>) {
         let (kind, name) = match queue.exchange() {
             // A delayed or deduplicating exchange routes its messages from an internal queue.
             Some((_, exchange)) if is_unroutable => (Kind::UnroutablePublishes, exchange),
-            None if queue.row.kind != QueueKind::Stream => (Kind::MessagesDiscarded, &*queue.name),
+            None if is_loss(queue, discards.recent_reasons()) => {
+                (Kind::MessagesDiscarded, &*queue.name)
+            }
             _ => continue,
         };
         if let Some(symptom) = list.offer(kind, (&queue.vhost, name), discards.recent) {

@@ -301,10 +301,11 @@ impl Collector {
             ..totals
         });
         let exchanges = ledger.exchanges.iter();
-        let exchanges = exchanges.map(|((vhost, name), traffic)| ExchangeTotals {
+        let exchanges = exchanges.map(|((vhost, name), counts)| ExchangeTotals {
             vhost: vhost.to_string(),
             name: name.as_bytes().to_vec(),
-            traffic: Counters(*traffic),
+            traffic: Counters(counts.traffic),
+            without_subscriber: counts.without_subscriber,
         });
         let mut churn = ledger.totals.churn;
         churn.queues_created = self.shards.queues_created;

@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use warren_broker_core::client::{ChannelInfo, SessionInfo, State};
-use warren_broker_core::definitions::QueueKind;
+use warren_broker_core::definitions::{ExchangeKind, QueueKind};
 use warren_broker_core::discards::Discards;
 use warren_broker_core::endpoint::counters::{
     ChannelCounters, ConsumerChange, Count, SessionCounters, Traffic,
@@ -74,6 +74,13 @@ pub(super) struct Changes {
     pub(super) connections: Pending,
 }
 
+/// The counts of [`super::report::ExchangeTotals`].
+#[derive(Debug, Default)]
+pub(super) struct ExchangeCounts {
+    pub(super) traffic: Traffic,
+    pub(super) without_subscriber: u64,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
     pub(super) connections: ById<SessionId, Arc<Connection>>,
@@ -84,7 +91,7 @@ pub(super) struct Ledger {
     /// The messages that each queue has discarded while this node was its leader.
     pub(super) discards: Table<QueueDiscards>,
     discards_sweep_page: usize,
-    pub(super) exchanges: BTreeMap<(Arc<str>, ShortString), Traffic>,
+    pub(super) exchanges: BTreeMap<(Arc<str>, ShortString), ExchangeCounts>,
     /// The traffic and bytes of each vhost.
     pub(super) vhosts: BTreeMap<Arc<str>, VhostTotals>,
     pub(super) totals: Totals,
@@ -189,7 +196,13 @@ impl Ledger {
             if let Some((_, channel)) = &mut channel {
                 add_target(channel, Some(name.as_bytes()), QueueId(0), &traffic);
             }
-            *self.exchanges.entry((Arc::clone(vhost), name)).or_default() += &traffic;
+            let is_topic = protocol != ProtocolLabel::Amqp091
+                && is_topic_exchange(topology, vhost, name.as_bytes());
+            let counts = self.exchanges.entry((Arc::clone(vhost), name)).or_default();
+            counts.traffic += &traffic;
+            if is_topic {
+                counts.without_subscriber += traffic[Count::DropUnroutable];
+            }
         }
         self.totals.published += &all;
         let of_protocol = &mut self.totals.by_protocol[protocol as usize];
@@ -263,6 +276,11 @@ impl Ledger {
             }
         }
     }
+}
+
+fn is_topic_exchange(topology: &Topology, vhost: &str, name: &[u8]) -> bool {
+    let exchange = topology.vhost(vhost).and_then(|it| it.exchange(name));
+    exchange.is_some_and(|it| it.row.kind == ExchangeKind::Topic)
 }
 
 /// Targets are ordered by their last use, and the least recently used one is evicted.

@@ -264,6 +264,9 @@ pub struct ExchangeTotals {
     pub name: Vec<u8>,
     #[prost(message, required, tag = "3")]
     pub traffic: Counters,
+    /// The dropped unroutable messages that MQTT and STOMP clients have published to a topic.
+    #[prost(uint64, tag = "4")]
+    pub without_subscriber: u64,
 }
 
 /// The node's replica of a shard.
@@ -564,9 +567,13 @@ impl Connection {
         table.unwrap_or_default()
     }
 
-    /// The name that the client has given it.
+    /// The name that the client has given it. In MQTT, that is the client identifier.
     pub fn user_provided_name(&self) -> Option<&[u8]> {
-        let name = Table::from_raw(&self.client_properties).get(b"connection_name");
+        let key: &[u8] = match &self.other_protocol {
+            Some(protocol) if protocol.contains("MQTT") => b"client_id",
+            _ => b"connection_name",
+        };
+        let name = Table::from_raw(&self.client_properties).get(key);
         name.ok()??.as_long_str()
     }
 

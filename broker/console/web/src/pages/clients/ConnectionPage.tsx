@@ -50,7 +50,9 @@ export function ConnectionPage({ name }: { name: string }) {
                     Connected: formatTime(connection.connected_at),
                     Protocol: `${connection.protocol}, ${connection.auth_mechanism}`,
                     Heartbeat: connection.timeout ? `${connection.timeout} s` : "Off",
-                    Limits: `${formatCount(connection.channel_max)} channels, frames of ${formatBytes(connection.frame_max)}`,
+                    Limits:
+                      connection.protocol === "AMQP 0-9-1" &&
+                      `${formatCount(connection.channel_max)} channels, frames of ${formatBytes(connection.frame_max)}`,
                     TLS: connection.ssl
                       ? `${connection.ssl_protocol} ${connection.ssl_cipher}`
                       : "No",

@@ -44,8 +44,7 @@ const COLUMNS: Column<Schema["Connection"]>[] = [
     cell: (row) => (
       <Badges
         labels={[
-          row.protocol !== "AMQP 0-9-1" && row.protocol,
-          textAt(row.client_properties, row.protocol.includes("MQTT") ? "client_id" : "product"),
+          row.protocol === "AMQP 0-9-1" ? textAt(row.client_properties, "product") : row.protocol,
           row.ssl && "TLS",
         ]}
       />

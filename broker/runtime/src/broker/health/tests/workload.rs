@@ -10,7 +10,7 @@ use warren_broker_core::shard::stats::QueueLevels;
 use warren_protocol::FieldTable;
 
 use super::super::report::Symptom;
-use super::super::symptoms::{Sample, Watcher};
+use super::super::symptoms::{Sample, Watcher, is_loss};
 use super::super::{Kind, MuteRequest, QueueProblems};
 use super::*;
 use crate::broker::statistics::report::{Counters, ExchangeTotals, Queues};
@@ -117,6 +117,27 @@ fn full_and_unconsumed_queues_are_found_but_retry_queues_are_not() {
 }
 
 #[test]
+fn offline_mqtt_session_is_a_problem_only_if_it_loses_unexpired_messages() {
+    let mut site = Site::new();
+    let names = ["mqtt-subscription-lampqos1", "mqtt-share-workers/jobs"];
+    let [session, group] = names.map(|it| site.declare("a", it, FieldTable::new()));
+    site.fill(session, 500, 0);
+    site.fill(group, 500, 0);
+    let found = kinds(&site.after(0).findings);
+    assert_eq!(found, "no-consumers=mqtt-share-workers/jobs");
+
+    let loses = |id: QueueId, reasons: &[Discard]| {
+        is_loss(
+            site.world.topology.queue(id).unwrap(),
+            reasons.iter().copied(),
+        )
+    };
+    assert!(!loses(session, &[Discard::Expired]));
+    assert!(loses(session, &[Discard::Expired, Discard::MaxLength]));
+    assert!(loses(group, &[Discard::Expired]));
+}
+
+#[test]
 fn bursts_and_small_backlogs_do_not_count_as_growth() {
     let found = |lengths: [u64; 4]| {
         let mut site = Site::new();
@@ -186,7 +207,8 @@ fn unroutable_and_lost_messages_are_reported_until_five_quiet_minutes_have_passe
     site.exchanges.push(ExchangeTotals {
         vhost: "a".to_owned(),
         name: Vec::new(),
-        traffic: Counters(Traffic::of(Count::DropUnroutable, 3)),
+        traffic: Counters(Traffic::of(Count::DropUnroutable, 5)),
+        without_subscriber: 2,
     });
     site.discards[Discard::PublishFailed] = 1;
     site.discards[Discard::Purged] = 7;
