@@ -1,15 +1,12 @@
 //! Finds the address of a client behind trusted HTTP proxies.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use axum::http::HeaderMap;
+use axum::http::{HeaderMap, HeaderValue};
 use ipnet::IpNet;
 
-use warren_net::proxy::without_loopback;
-
-/// The maximum number of `X-Forwarded-For` entries that are read.
-const HOPS_MAX: usize = 16;
+use warren_net::forwarded;
 
 #[derive(Clone, Default)]
 pub(super) struct TrustedProxies(pub(super) Arc<[IpNet]>);
@@ -19,30 +16,12 @@ impl TrustedProxies {
         self.0.iter().any(|it| it.contains(&ip.to_canonical()))
     }
 
-    /// Reads `X-Forwarded-For` from the right, up to the first address that is not a trusted
-    /// proxy. The client may have forged everything to the left of that address.
     pub(super) fn client(&self, peer: SocketAddr, headers: &HeaderMap) -> SocketAddr {
-        let lines = headers.get_all("x-forwarded-for").iter().rev();
-        let hops = lines.flat_map(|line| line.as_bytes().rsplit(|it| *it == b','));
-        let mut forwarded = None;
-        for hop in hops.take(HOPS_MAX) {
-            if !self.contains(forwarded.unwrap_or(peer).ip()) {
-                break;
-            }
-            let Some(address) = address(hop) else {
-                // The proxy's own address could be the loopback address, which admits `guest`.
-                return (Ipv4Addr::UNSPECIFIED, 0).into();
-            };
-            forwarded = Some(address);
-        }
-        forwarded.map_or(peer, without_loopback)
+        let lines = headers.get_all("x-forwarded-for").into_iter();
+        forwarded::client(peer, lines.map(HeaderValue::as_bytes), |ip| {
+            self.contains(ip)
+        })
     }
-}
-
-fn address(hop: &[u8]) -> Option<SocketAddr> {
-    let hop = str::from_utf8(hop).ok()?.trim();
-    let without_port = hop.parse().map(|ip| SocketAddr::new(ip, 0));
-    without_port.or_else(|_| hop.parse()).ok()
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 //! Invariant: each of these steps has a deadline, and holds a connection slot.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,9 +24,9 @@ use warren_runtime::tls::{Tls, user_of};
 
 use crate::connection::Connection;
 use crate::origin::Trust;
-use crate::proxy;
 use crate::socket::{Socket, note_failure};
 use crate::upgrade::{Upgrader, WebClient};
+use crate::{forwarded, proxy};
 
 const MQTT_SUBPROTOCOLS: &[&str] = &["mqtt", "mqttv3.1"];
 const STOMP_SUBPROTOCOLS: &[&str] = &["v12.stomp", "v11.stomp", "v10.stomp", "stomp"];
@@ -129,7 +129,7 @@ impl Acceptor {
         });
     }
 
-    /// `peer` becomes the address in the PROXY header.
+    /// `peer` becomes the address in the PROXY header, or in a trusted `X-Forwarded-For`.
     async fn handshake(
         &self,
         mut tcp: TcpStream,
@@ -142,10 +142,7 @@ impl Acceptor {
             *peer = timeout_at(until, proxy::read_header(&mut tcp))
                 .await??
                 .unwrap_or(*peer);
-            // One client's connections must not count against all clients of the load balancer.
-            let limit = broker.admission().unauthenticated();
-            let own = limit.take(peer.ip(), broker.free_connection_slots());
-            permit = own.map_err(io::Error::other)?;
+            permit = self.permit_for(peer.ip())?;
         }
         let socket = Socket::accept(tcp, self.tls.as_deref(), until).await?;
         let (socket, web) = match &self.upgrader {
@@ -153,6 +150,12 @@ impl Acceptor {
             Some(upgrader) => {
                 let limit = Duration::from_millis(self.options.handshake_timeout_ms);
                 let (socket, client) = timeout(limit, upgrader.upgrade(socket)).await??;
+                let ip = self.forwarded_ip(*peer, &client);
+                if ip != peer.ip() {
+                    // The proxy's port stays, because it makes the connection's name unique.
+                    peer.set_ip(ip);
+                    permit = self.permit_for(ip)?;
+                }
                 (socket, Some(client))
             }
         };
@@ -162,6 +165,20 @@ impl Acceptor {
             permit,
             web,
         })
+    }
+
+    /// One client's connections must not count against all clients of its proxy.
+    fn permit_for(&self, client: IpAddr) -> io::Result<ConnectionPermit> {
+        let limit = self.broker.admission().unauthenticated();
+        let permit = limit.take(client, self.broker.free_connection_slots());
+        permit.map_err(io::Error::other)
+    }
+
+    fn forwarded_ip(&self, peer: SocketAddr, client: &WebClient) -> IpAddr {
+        let proxies = &self.broker.config().trusted_proxies;
+        let is_trusted = |ip: IpAddr| proxies.iter().any(|it| it.contains(&ip));
+        let lines = client.forwarded_for.iter().map(Vec::as_slice);
+        forwarded::client(peer, lines, is_trusted).ip()
     }
 
     fn serve(&self, mut new: Established) {
@@ -182,7 +199,8 @@ impl Acceptor {
                 let mut options = Arc::clone(options);
                 let login = new.web.as_mut().and_then(|it| it.login.take());
                 if login.is_some() && self.broker.config().stomp.uses_http_auth {
-                    Arc::make_mut(&mut options).default_login = login;
+                    let own = Arc::make_mut(&mut options);
+                    (own.default_login, own.forces_default_login) = (login, true);
                 }
                 self.start(new, Protocol::Stomp, user, |it| {
                     StompSession::new(it, options)

@@ -61,6 +61,9 @@ const TLS_TURN_READ_BYTES: usize = READ_BYTES / 4 * 3;
 /// updates a row on every node whose statistics are in use, and most connections of a large node
 /// only exchange heartbeats.
 const HEARTBEATS_PER_REPORT: u64 = 16;
+/// A connection keeps no buffers between turns until it has read and written this often. Most
+/// devices are idle after subscribing, and thousands of them connect before any timer is due.
+const FIRST_TRANSFERS: u64 = 16;
 
 /// One client's connection, from accept to close.
 pub struct Connection<S = AmqpSession> {
@@ -199,9 +202,10 @@ impl<S: ClientSession> Connection<S> {
     }
 
     /// Notices a client that disconnects while its login is being checked, so that its permit is
-    /// freed.
+    /// freed. A client that has sent further packets is kept, because they may be messages.
     fn detect_disconnect(&mut self, cx: &mut Context<'_>) {
-        let is_checked = self.permit.is_some() && !self.session.is_finished();
+        let is_checked =
+            self.permit.is_some() && !self.session.is_finished() && self.leftover.is_empty();
         let stream = self.stream.as_ref().filter(|_| is_checked);
         let mut next = [0];
         let tcp = stream.and_then(Socket::tcp);
@@ -399,7 +403,17 @@ impl<S: ClientSession> Connection<S> {
         }
         self.with_env(S::handle_timeout);
         self.submit_work();
+        self.trim();
         Progress::Some
+    }
+
+    /// Frees spare memory.
+    #[cold]
+    fn trim(&mut self) {
+        self.events.shrink_to_fit();
+        self.work.items.shrink_to_fit();
+        self.leftover.shrink_to_fit();
+        self.mailbox.trim();
     }
 
     /// Ends all output, and releases the session's resources, such as its unacknowledged messages.
@@ -546,6 +560,9 @@ impl<S: ClientSession + Unpin> Future for Connection<S> {
             {
                 return yield_turn(cx);
             } else if this.mailbox.sleep(cx.waker()) {
+                if this.counts.reads + this.counts.writes < FIRST_TRANSFERS {
+                    this.trim();
+                }
                 return Poll::Pending;
             }
             let read_limit = match this.stream {

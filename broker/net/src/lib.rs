@@ -5,6 +5,7 @@ mod busy_poll;
 pub mod connection;
 mod consumer_lag;
 pub mod dial;
+pub mod forwarded;
 pub mod lingering_close;
 pub mod listener;
 mod origin;

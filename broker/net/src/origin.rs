@@ -8,7 +8,7 @@ use std::net::IpAddr;
 /// Each level includes the rights of the one before it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Trust {
-    /// The page can use only the credentials that it sends itself.
+    /// The page can send credentials itself, or be anonymous.
     Foreign,
     /// The page can also use the credentials that the browser adds.
     Known,

@@ -34,7 +34,7 @@ pub(super) async fn read_header(
 }
 
 /// Replaces a loopback address that a proxy has reported, because it would admit `guest`.
-pub fn without_loopback(client: SocketAddr) -> SocketAddr {
+pub(crate) fn without_loopback(client: SocketAddr) -> SocketAddr {
     match client.ip().to_canonical() {
         ip if ip.is_loopback() => (Ipv4Addr::UNSPECIFIED, client.port()).into(),
         ip => (ip, client.port()).into(),

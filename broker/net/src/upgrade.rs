@@ -58,6 +58,8 @@ pub(crate) struct WebClient {
     pub(crate) trust: Trust,
     /// The request's Basic credentials, if its page may use them.
     pub(crate) login: Option<Login>,
+    /// The lines of `X-Forwarded-For`.
+    pub(crate) forwarded_for: Vec<Vec<u8>>,
 }
 
 struct Accepted {
@@ -162,6 +164,10 @@ impl Upgrader {
             client: WebClient {
                 trust,
                 login: authorization.and_then(basic_auth::parse),
+                forwarded_for: request
+                    .headers("x-forwarded-for")
+                    .map(<[u8]>::to_vec)
+                    .collect(),
             },
             response: format!(
                 "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\

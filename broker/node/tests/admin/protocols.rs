@@ -174,6 +174,28 @@ async fn only_a_listed_page_can_use_the_http_credentials_of_its_browser() {
             "{site}"
         );
     }
+    let (mut socket, _) =
+        Socket::upgrade(address, "/ws", "Authorization: Basic Z3Vlc3Q6Z3Vlc3Q=").await;
+    socket.send(TEXT, b"CONNECT\nlogin:placeholder\n\n\0").await;
+    assert!(socket.receive().await.1.starts_with(b"CONNECTED"));
+    drop(socket);
+    stop(node).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn client_that_closes_its_end_during_the_login_still_has_its_message_stored() {
+    let (node, address) = start(Stomp, &[]).await;
+    let frames = b"CONNECT\n\n\0SEND\ndestination:q\n\n\0";
+    let mut socket = Socket::open(address, frames).await;
+    socket.0.shutdown().await.expect("is open");
+    let api = Client::of(&node.broker, Service::Http)
+        .await
+        .with_login("guest", "guest");
+    eventually("the message is stored", async || {
+        api.send("GET", "/api/queues/%2F/q", "").await.json()["messages"] == 1
+    })
+    .await;
+    drop(socket);
     stop(node).await;
 }
 
@@ -209,6 +231,49 @@ async fn address_in_a_proxy_header_decides_whether_an_anonymous_client_is_local(
         let reply = Socket::open(address, &bytes).await.read(4).await;
         assert_eq!(reply == MQTT_ACCEPTED, is_admitted, "{reply:?}");
     }
+    stop(node).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn device_is_listed_under_its_identifier_and_the_address_from_a_trusted_proxy() {
+    for (proxies, host) in [("127.0.0.1", "192.0.2.1"), ("192.0.2.9", "127.0.0.1")] {
+        let settings = [
+            ("loopback_users", "none"),
+            ("warren.management.trusted_proxies", proxies),
+        ];
+        let (node, address) = start(WebMqtt, &settings).await;
+        let headers = "X-Forwarded-For: 192.0.2.6\r\nX-Forwarded-For: 192.0.2.1";
+        let (mut socket, _) = Socket::upgrade(address, "/ws", headers).await;
+        socket.send(BINARY, MQTT_CONNECT).await;
+        assert_eq!(socket.receive().await.1, MQTT_ACCEPTED);
+        let api = Client::of(&node.broker, Service::Http)
+            .await
+            .with_login("guest", "guest");
+        eventually("the device is listed", async || {
+            let all = api.send("GET", "/api/connections", "").await.json();
+            all[0]["peer_host"] == host && all[0]["user_provided_name"] == "a"
+        })
+        .await;
+        drop(socket);
+        stop(node).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn missing_queue_is_a_problem_but_a_topic_without_subscribers_is_not() {
+    let (node, address) = start(Stomp, &[]).await;
+    let sends = b"SEND\ndestination:/topic/a\n\n\0SEND\ndestination:/amq/queue/a\n\n\0";
+    let socket = Socket::open(address, &[STOMP_CONNECT, &sends[..]].concat()).await;
+    let api = Client::of(&node.broker, Service::Http)
+        .await
+        .with_login("guest", "guest");
+    eventually("the missing queue is reported", async || {
+        let problems = api.send("GET", "/api/problems", "").await.body;
+        assert!(!problems.contains("amq.topic"), "{problems}");
+        problems.contains("amq.default")
+    })
+    .await;
+    drop(socket);
     stop(node).await;
 }
 

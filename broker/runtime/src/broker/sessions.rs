@@ -65,6 +65,11 @@ impl Mailbox {
         std::mem::swap(&mut lock(&self.inner).events, into);
     }
 
+    /// Frees spare memory.
+    pub fn trim(&self) {
+        lock(&self.inner).events.shrink_to_fit();
+    }
+
     /// Registers the waker and returns true, unless events are pending.
     pub fn sleep(&self, waker: &Waker) -> bool {
         let mut inner = lock(&self.inner);
