@@ -143,6 +143,19 @@ def test_ingress_reaches_an_open_http_port_under_the_path_prefix(values: str, pa
     assert "Ingress/warren" not in render(f"--set={values}")
 
 
+@pytest.mark.parametrize(("tls", "port"), [("false", "web-mqtt"), ("true", "web-mqtt-tls")])
+def test_ingress_publishes_websockets_without_the_console(tls: str, port: str) -> None:
+    values = f"--set=tls.enabled={tls},ingress.enabled=true,ingress.tlsSecret=a,ingress.webSocketHosts.web-mqtt=m.test"
+    objects = render(values + ",protocols={web-mqtt}")
+    ingress = objects["Ingress/warren"]["spec"]
+    [rule] = ingress["rules"]
+    assert [rule["host"]] == ingress["tls"][0]["hosts"] == ["m.test"]
+    assert rule["http"]["paths"][0]["backend"]["service"]["port"] == {"name": port}
+    assert port in {it["name"] for it in objects["Service/warren"]["spec"]["ports"]}
+    for more, error in [("", "add web-mqtt to protocols"), (",protocols={web-mqtt},ingress.host=m.test", "another")]:
+        assert error in run("helm", "template", "warren", CHART, values + more, check=False).stderr
+
+
 def test_readme_names_only_values_that_exist() -> None:
     rows = [line.split("|")[1] for line in (CHART / "README.md").read_text().splitlines() if line.startswith("| `")]
     assert rows

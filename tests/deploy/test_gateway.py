@@ -15,6 +15,7 @@ from tools import DEPLOY, run
 pytestmark = pytest.mark.long
 
 RATE = 30
+WEBSOCKETS = {"WEB_MQTT": "mqtt", "WEB_STOMP": "v12.stomp"}
 
 
 @dataclass
@@ -48,7 +49,11 @@ def gateway(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Gateway]
             "WARREN_MANAGEMENT_TRUSTED_PROXIES": "127.0.0.1",
             "WARREN_MANAGEMENT_SSL_PORT": str(https),
             "WARREN_MANAGEMENT_SSL_CERTFILE": str(pem),
+            "WARREN_PROTOCOLS": "web-mqtt,web-stomp",
         }
+        for protocol in WEBSOCKETS:
+            settings |= {f"WARREN_{protocol}_{kind}_PORT": str(free_port()) for kind in ("TCP", "SSL")}
+            settings[f"WARREN_{protocol}_SSL_CERTFILE"] = str(pem)
         node = started.node("n1", settings)
         node.await_ready()
         environment = {
@@ -62,6 +67,8 @@ def gateway(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Gateway]
             environment["GATEWAY_HTTP_PORT"] = str(node.http)
         else:
             environment |= {"GATEWAY_HTTPS_PORT": str(https), "GATEWAY_CA": str(pem)}
+        kind = "SSL" if "GATEWAY_CA" in environment else "TCP"
+        environment |= {f"GATEWAY_{it}_PORT": settings[f"WARREN_{it}_{kind}_PORT"] for it in WEBSOCKETS}
         # The name is in the hosts file, so the test needs no name server.
         config = tmp_path / "haproxy.cfg"
         config.write_text(
@@ -85,6 +92,14 @@ def test_console_and_api_work_over_tls(gateway: Gateway) -> None:
     # The gateway must not decode the slashes.
     assert gateway.request("PUT", "/api/queues/%2F/a%2Fb", browser, {"durable": True})[0].status == 201
     assert gateway.node.api("GET", "queues/%2F/a%2Fb")["name"] == "a/b"
+
+
+def test_websocket_reaches_the_port_of_its_subprotocol(gateway: Gateway) -> None:
+    upgrade = {"Connection": "Upgrade", "Upgrade": "websocket", "Sec-WebSocket-Version": "13"}
+    upgrade["Sec-WebSocket-Key"] = "A" * 22 + "=="
+    for name in WEBSOCKETS.values():
+        response, _ = gateway.request("GET", "/ws", {**upgrade, "Sec-WebSocket-Protocol": name})
+        assert (response.status, response.headers["Sec-WebSocket-Protocol"]) == (101, name)
 
 
 def test_audit_log_ignores_the_address_that_a_client_claims(gateway: Gateway) -> None:

@@ -101,14 +101,17 @@ service:
   # Fixed node ports by port name: amqp, amqps, http, https, and for `protocols` NAME or NAME-tls.
   nodePorts: {}
 
-# Publishes the web console and the HTTP API. An Ingress cannot carry AMQP, so clients need `service`.
+# Publishes the web console, the HTTP API and WebSockets. Other clients need `service`.
 # List the controller's addresses in config as warren.management.trusted_proxies, and admit it in
 # networkPolicy.clients.
 ingress:
   enabled: false
   className: ""
+  # The host name of the web console and the HTTP API.
   host: ""
-  # A Secret with the certificate for `host`. Without TLS at the controller, passwords are unencrypted.
+  # A separate host name per protocol, such as {web-mqtt: mqtt.example.com, web-stomp: stomp.example.com}.
+  webSocketHosts: {}
+  # A Secret with the certificate for all hosts. Without TLS at the controller, passwords are unencrypted.
   tlsSecret: ""
   # With tls.enabled, the backend speaks HTTPS, which most controllers need an annotation for.
   annotations: {}

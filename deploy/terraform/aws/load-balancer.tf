@@ -2,10 +2,20 @@
 # Warren. A machine without a ready Warren pod fails the health check.
 
 locals {
-  ports = {
-    amqps = { port = 5671, node_port = 30671 }
-    https = { port = 15671, node_port = 31671 }
+  optional_ports = {
+    mqtt      = { port = 8883, node_port = 30883 }
+    stomp     = { port = 61614, node_port = 31614 }
+    web-mqtt  = { port = 15676, node_port = 31676 }
+    web-stomp = { port = 15673, node_port = 31673 }
   }
+  # A target group's name leaves five characters for the key, so optional ports use their numbers.
+  ports = merge(
+    {
+      amqps = { port = 5671, node_port = 30671 }
+      https = { port = 15671, node_port = 31671 }
+    },
+    { for name, it in local.optional_ports : it.port => it if contains(var.protocols, name) },
+  )
 }
 
 # Subnets of its own let the NetworkPolicy admit its health checks without admitting every pod.

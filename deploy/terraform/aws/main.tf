@@ -53,7 +53,7 @@ output "kubeconfig_command" {
 }
 
 output "load_balancer" {
-  description = "The host name for AMQPS (5671) and HTTPS (15671). Add it to the chart's tls.hostnames."
+  description = "The host name for AMQPS (5671), HTTPS (15671) and the TLS ports of `protocols`. Add it to the chart's tls.hostnames."
   value       = aws_lb.main.dns_name
 }
 

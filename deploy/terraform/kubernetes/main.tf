@@ -25,16 +25,18 @@ locals {
 
   release_values = {
     replicas    = var.replicas
+    protocols   = var.protocols
     image       = { repository = var.image_repository, tag = var.image_tag }
     definitions = { json = var.definitions_file == null ? "" : file(var.definitions_file) }
     blueGreen   = { colour = var.blue_green ? var.colour : "" }
   }
 
   # These values match the bucket and the load balancer that ../aws creates.
+  node_ports = { amqps = 30671, https = 31671, mqtt-tls = 30883, stomp-tls = 31614, web-mqtt-tls = 31676, web-stomp-tls = 31673 }
   aws_values = var.aws == null ? "" : yamlencode({
     persistence = { storageClass = local.namespace }
     backup      = { s3 = { url = "s3://${var.aws.bucket}/${var.environment}", region = var.aws.region } }
-    service     = { type = "NodePort", nodePorts = { amqps = 30671, https = 31671 } }
+    service     = { type = "NodePort", nodePorts = local.node_ports }
     tls         = { enabled = true }
     networkPolicy = {
       clients = concat(

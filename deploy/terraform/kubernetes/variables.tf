@@ -30,6 +30,17 @@ variable "replicas" {
   default     = 3
 }
 
+variable "protocols" {
+  description = "The protocols to serve in addition to AMQP. On AWS, the load balancer gets their TLS ports."
+  type        = set(string)
+  default     = []
+
+  validation {
+    condition     = length(setsubtract(var.protocols, ["mqtt", "stomp", "web-mqtt", "web-stomp"])) == 0
+    error_message = "Choose protocols from mqtt, stomp, web-mqtt and web-stomp."
+  }
+}
+
 variable "production" {
   description = "Start from the chart's values-production.yaml."
   type        = bool

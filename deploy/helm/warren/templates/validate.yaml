@@ -38,8 +38,8 @@
   {{- end -}}
 {{- end -}}
 
-{{- if and ($v.ingress).enabled (not $v.ingress.host) -}}
-  {{- fail "ingress.enabled needs a name for the web console: set ingress.host" -}}
+{{- if and ($v.ingress).enabled (not $v.ingress.host) (not $v.ingress.webSocketHosts) -}}
+  {{- fail "ingress.enabled needs a host name: set ingress.host or ingress.webSocketHosts" -}}
 {{- end -}}
 
 {{- with $v.blueGreen.colour -}}

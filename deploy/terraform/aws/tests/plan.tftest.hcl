@@ -60,6 +60,19 @@ run "production_has_machines_for_ten_nodes_in_three_private_zones" {
   }
 }
 
+run "load_balancer_has_the_ports_of_enabled_protocols" {
+  command = plan
+
+  variables {
+    protocols = ["mqtt", "web-stomp"]
+  }
+
+  assert {
+    condition     = toset([for it in aws_lb_listener.main : it.port]) == toset([5671, 8883, 15671, 15673])
+    error_message = "Only the TLS ports of enabled protocols may be open."
+  }
+}
+
 run "public_kubernetes_api_is_refused" {
   command = plan
 
