@@ -168,7 +168,7 @@ pub(super) fn connection_json(it: &proto::ClientConnection) -> Value {
         "peer_port": it.peer_port,
         "host": it.host,
         "port": it.port,
-        "protocol": if it.protocol.is_empty() { "AMQP 0-9-1" } else { it.protocol.as_str() },
+        "protocol": protocol(it),
         "auth_mechanism": it.mechanism,
         "client_properties": parsed(&it.client_properties),
         "connected_at": it.connected_ms,
@@ -190,6 +190,14 @@ pub(super) fn connection_json(it: &proto::ClientConnection) -> Value {
         "send_pend": it.pending_bytes,
         "rates": { "recv_oct": it.receive_rate, "send_oct": it.send_rate },
     })
+}
+
+/// Nodes before 0.4.0 report no protocol.
+pub(super) fn protocol(connection: &proto::ClientConnection) -> &str {
+    match connection.protocol.as_str() {
+        "" => "AMQP 0-9-1",
+        name => name,
+    }
 }
 
 impl Channel<'_> {

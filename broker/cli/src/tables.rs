@@ -255,6 +255,7 @@ impl Row for proto::ClientConnection {
             "USER",
             "VHOST",
             "NODE",
+            "PROTOCOL",
             "CLIENT",
         ];
         let rows = rows.iter().map(|it| {
@@ -270,6 +271,7 @@ impl Row for proto::ClientConnection {
                 user,
                 vhost,
                 node,
+                statistics::protocol(it).to_owned(),
                 client,
             ]
         });

@@ -1,6 +1,6 @@
 //! Finds what a migration will change or cannot move, apart from what the import reports.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
 use serde_json::Value;
@@ -35,6 +35,7 @@ pub(super) struct Facts {
     has_other_listener: bool,
     /// The protocols for which the node of this cluster listens.
     served: Vec<OptionalProtocol>,
+    retained_messages: u64,
     held: Vec<Held>,
     ignores_delayed: bool,
     history_exchanges: usize,
@@ -63,7 +64,8 @@ impl Facts {
             .map(|it| it["protocol"].as_str().map(str::to_owned));
         let protocols = Vec::from_iter(protocols);
         let has_other_listener = protocols.contains(&None) && has_other_listener(source).await;
-        let exchanges = source.list("exchanges", "columns=type").await?;
+        let exchanges = source.list("exchanges", "columns=vhost,type").await?;
+        let vhosts = BTreeSet::from_iter(exchanges.iter().filter_map(|it| it["vhost"].as_str()));
         Ok(Self {
             policies: source.policies().await?,
             read_permissions: source.read_permissions().await?,
@@ -72,6 +74,7 @@ impl Facts {
             protocols,
             has_other_listener,
             served,
+            retained_messages: source.retained_messages(vhosts).await?,
             held: source.held().await?,
             ignores_delayed,
             history_exchanges: exchanges
@@ -156,7 +159,7 @@ pub(super) fn findings(facts: &Facts) -> Vec<Finding> {
     let is_stream = |(_, queue): &(_, Queue)| queue.is_stream;
     let (streams, others): (Queues, Queues) = facts.queues.clone().into_iter().partition(is_stream);
     let obstacles = closed
-        .chain(mqtt_sessions(facts))
+        .chain(mqtt_state(facts))
         .chain(queues::unmovable(&others))
         .map(|it| (true, it));
     let held = facts.held.iter().filter_map(|it| {
@@ -198,18 +201,23 @@ fn describe_clients(facts: &Facts, protocol: &str, count: usize) -> (bool, Strin
     }
 }
 
-/// The queue of a persistent MQTT session is moved, but the session itself is not.
-fn mqtt_sessions(facts: &Facts) -> Option<String> {
+/// The state of MQTT that is not moved. A session continues from its moved queue for QoS 1.
+fn mqtt_state(facts: &Facts) -> Vec<String> {
     let names = queues::movable(&facts.queues).map(|(key, _)| &key.1);
-    let count = names
-        .filter(|it| it.starts_with("mqtt-subscription-"))
-        .count();
-    (count > 0).then(|| {
-        format!(
-            "{count} queues belong to persistent MQTT sessions; their clients must subscribe \
-             again, and do not receive the messages of queues whose names end in qos0"
-        )
-    })
+    let unused = names.filter(|it| it.starts_with("mqtt-subscription-") && it.ends_with("qos0"));
+    let counts = [
+        (
+            unused.count() as u64,
+            "persistent MQTT sessions have subscriptions at QoS 0; their clients must subscribe \
+             again, and do not receive the messages of queues whose names end in qos0",
+        ),
+        (
+            facts.retained_messages,
+            "retained MQTT messages are not moved, so publish them again",
+        ),
+    ];
+    let found = counts.into_iter().filter(|it| it.0 > 0);
+    Vec::from_iter(found.map(|(count, text)| format!("{count} {text}")))
 }
 
 /// Connections without a protocol are an obstacle if the source listens for another one.
@@ -381,6 +389,22 @@ mod tests {
         let is_obstacle = |protocol| describe_clients(&facts, protocol, 1).0;
         let protocols = ["Web MQTT 5-0", "MQTT 5-0", "Web STOMP 1.2", "AMQP 1-0"];
         assert_eq!(protocols.map(is_obstacle), [false, true, true, true]);
+    }
+
+    #[test]
+    fn mqtt_sessions_are_no_obstacle_but_retained_messages_and_queues_for_qos_0_are() {
+        let obstacles = |name: &str, retained_messages| {
+            let queue = Queue::of_json(&json!({ "durable": true }));
+            let facts = Facts {
+                queues: Queues::from([((String::new(), name.to_owned()), queue)]),
+                retained_messages,
+                ..Facts::default()
+            };
+            mqtt_state(&facts).len()
+        };
+        assert_eq!(obstacles("mqtt-subscription-aqos1", 0), 0);
+        assert_eq!(obstacles("mqtt-subscription-aqos0", 0), 1);
+        assert_eq!(obstacles("q", 5), 1);
     }
 
     #[test]

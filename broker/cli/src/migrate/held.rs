@@ -2,6 +2,7 @@
 //! such a queue.
 
 use serde_json::Value;
+use warren_broker_core::definitions::mqtt::StoreName;
 use warren_broker_core::definitions::{ExchangeKind, HOLDING_QUEUE, OwnQueue};
 
 use super::queues::{Key, Queues};
@@ -65,9 +66,12 @@ pub(super) fn deduplicating_queue(exchange: &Value) -> Option<Key> {
 }
 
 /// Whether this is an internal queue of Warren whose messages continue to other queues. The queue
-/// of a recent-history exchange has only copies, and never becomes empty.
+/// of a recent-history exchange has only copies, and never becomes empty. Neither do the stores of
+/// MQTT.
 pub(super) fn passes_messages_on(name: &str) -> bool {
-    OwnQueue::is_internal_name(name.as_bytes()) && !name.starts_with("amq.history")
+    OwnQueue::is_internal_name(name.as_bytes())
+        && !name.starts_with("amq.history")
+        && StoreName::parse(name.as_bytes()).is_none()
 }
 
 /// The places in this cluster, whose list of queues includes the internal ones.
@@ -97,12 +101,14 @@ mod tests {
     }
 
     #[test]
-    fn every_internal_queue_except_a_recent_history_holds_messages() {
+    fn every_internal_queue_except_a_recent_history_or_an_mqtt_store_holds_messages() {
         let names = [
             "amq.held",
             "amq.delayed.x",
             "amq.deduplicated.x",
             "amq.history.x",
+            "amq.mqtt.retained",
+            "amq.mqtt.sessions.0",
             "q",
         ];
         let queues = names.map(|it| ((String::new(), it.to_owned()), Queue::default()));

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, bail};
 use serde_json::Value;
+use warren_broker_core::definitions::mqtt::StoreName;
 
 use super::held;
 use warren_api::admin_v1 as proto;
@@ -180,11 +181,19 @@ pub(super) fn movable(queues: &Queues) -> impl Iterator<Item = (&Key, &Queue)> {
     queues.iter().filter(|it| it.1.obstacle.is_none())
 }
 
+/// An MQTT session continues from its moved queue, without its record in such a store.
+fn is_session_store(name: &str) -> bool {
+    matches!(
+        StoreName::parse(name.as_bytes()),
+        Some(StoreName::Sessions(_))
+    )
+}
+
 /// The queues whose messages stay at the origin, each with the reason.
 fn left_behind(queues: &Queues) -> impl Iterator<Item = (&Key, &Queue, &'static str)> {
     let others = queues
         .iter()
-        .filter(|(key, _)| !held::passes_messages_on(&key.1));
+        .filter(|(key, _)| !held::passes_messages_on(&key.1) && !is_session_store(&key.1));
     others.filter_map(|(key, queue)| Some((key, queue, queue.obstacle?)))
 }
 

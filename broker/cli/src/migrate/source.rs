@@ -14,6 +14,7 @@ use bytes::Bytes;
 use serde_json::Value;
 use tokio::sync::OnceCell;
 use warren_broker_core::definitions::links::Uri;
+use warren_broker_core::definitions::mqtt::StoreName;
 use warren_broker_core::interchange::FILE_BYTES_MAX;
 use warren_config::{environment, secret_files};
 use warren_outbound::{Client, Options, Request, http};
@@ -315,6 +316,19 @@ impl Source {
             }
         }
         Ok(held)
+    }
+
+    /// The number of retained MQTT messages in these vhosts. Only Warren reports them.
+    pub(super) async fn retained_messages(&self, vhosts: BTreeSet<&str>) -> Result<u64> {
+        let (mut messages, store) = (0, crate::output::lossy(&StoreName::Retained.queue()));
+        if self.is_warren().await? {
+            for vhost in vhosts {
+                let path = format!("queues/{}/{store}?{QUEUE_QUERY}", percent_encoded(vhost));
+                let queue = self.find(&path).await?.unwrap_or_default();
+                messages += queue["messages"].as_u64().unwrap_or(0);
+            }
+        }
+        Ok(messages)
     }
 
     /// Fails for an unknown vhost, and for a user who is not an administrator. The source would

@@ -20,6 +20,21 @@ pub(super) enum Action {
         /// The columns to print.
         columns: Vec<String>,
     },
+    /// List MQTT connections without WebSockets.
+    ListMqttConnections {
+        /// The columns to print.
+        columns: Vec<String>,
+    },
+    /// List MQTT connections over WebSockets.
+    ListWebMqttConnections {
+        /// The columns to print.
+        columns: Vec<String>,
+    },
+    /// List STOMP connections without WebSockets.
+    ListStompConnections {
+        /// The columns to print.
+        columns: Vec<String>,
+    },
     /// List channels.
     ListChannels {
         /// The columns to print.
@@ -128,6 +143,11 @@ pub(super) async fn run(verb: Action, call: &Call) -> Result<()> {
             let all = statistics.connections(request).await?;
             out.fields(all.iter().map(connection_row), &columns)
         }
+        Action::ListMqttConnections { columns } => list(statistics, "MQTT", &columns, call).await,
+        Action::ListWebMqttConnections { columns } => {
+            list(statistics, "Web MQTT", &columns, call).await
+        }
+        Action::ListStompConnections { columns } => list(statistics, "STOMP", &columns, call).await,
         Action::ListChannels { columns } => {
             let columns = named(&columns, &channel_row(&of), &CHANNELS)?;
             out.banner("Listing channels");
@@ -135,11 +155,8 @@ pub(super) async fn run(verb: Action, call: &Call) -> Result<()> {
             out.fields(statistics::channels(&all).iter().map(channel_row), &columns)
         }
         Action::ListConsumers { columns } => {
-            let columns = named(
-                &columns,
-                &consumer_row(&Consumer { of, consumer }),
-                &CONSUMERS,
-            )?;
+            let row = consumer_row(&Consumer { of, consumer });
+            let columns = named(&columns, &row, &CONSUMERS)?;
             out.banner(format!("Listing consumers in vhost {}", call.vhost()));
             request.vhost = Some(call.vhost());
             let all = statistics.connections(request).await?;
@@ -175,6 +192,32 @@ pub(super) async fn run(verb: Action, call: &Call) -> Result<()> {
             close_all(statistics, request, &explanation, Duration::ZERO, call).await
         }
     }
+}
+
+/// Lists the connections of one protocol.
+async fn list(
+    mut statistics: Statistics,
+    protocol: &str,
+    columns: &[String],
+    call: &Call,
+) -> Result<()> {
+    let row = |it: &proto::ClientConnection| {
+        let mut row = connection_row(it);
+        row["conn_name"] = it.name.as_str().into();
+        row["client_id"] = it.client_name.as_str().into();
+        row
+    };
+    let first = if protocol == "STOMP" {
+        "user"
+    } else {
+        "client_id"
+    };
+    let columns = named(columns, &row(&Default::default()), &[first, "conn_name"])?;
+    call.output
+        .banner(format!("Listing {protocol} connections"));
+    let mut all = statistics.connections(Default::default()).await?;
+    all.retain(|it| it.protocol.starts_with(protocol));
+    call.output.fields(all.iter().map(row), &columns)
 }
 
 async fn close(mut statistics: Statistics, connection: &str, reason: &str) -> Result<()> {
