@@ -13,6 +13,7 @@ use warren_cluster_core::broken;
 use warren_cluster_core::ids::{Instant, NodeId, Now};
 use warren_cluster_core::machine::Context;
 
+use super::fetches::Fetches;
 use super::read::Page;
 use super::{
     ConnectRequest, EndReason, MqttIndex, MqttInput, MqttReply, MqttRequest, Owner, Publisher,
@@ -65,6 +66,7 @@ pub(in crate::shard) struct MqttLeader {
     flushes: BTreeMap<Publisher, Vec<(u64, MqttInput)>>,
     /// The publishers whose flushes may be complete.
     progressed: BTreeSet<Publisher>,
+    fetches: Fetches,
     reads: VecDeque<MqttInput>,
     /// The reads that wait for the disk.
     suspended: Vec<MqttInput>,
@@ -91,7 +93,8 @@ fn cancel(queue: QueueId, holder: Holder, context: &mut Context<'_, Effect>) {
 impl MqttLeader {
     pub(in crate::shard) fn push(&mut self, input: MqttInput) {
         self.is_used = true;
-        match input.request {
+        match &input.request {
+            MqttRequest::ReadRetained { after, .. } if after.is_empty() => self.fetches.push(input),
             MqttRequest::ReadRetained { .. } => self.reads.push_back(input),
             _ => self.requests.push_back(input),
         }
@@ -100,6 +103,11 @@ impl MqttLeader {
     #[inline]
     pub(in crate::shard) fn deadline(&self) -> Option<Instant> {
         self.wake
+    }
+
+    /// Continues the reads that have waited for the local rows of their node.
+    pub(in crate::shard) fn end_fetch(&mut self, batch: u32, succeeded: bool, now: Instant) {
+        self.reads.extend(self.fetches.end(batch, succeeded, now));
     }
 
     /// Continues the reads of a store whose bodies are now in memory.
@@ -113,6 +121,7 @@ impl MqttLeader {
     pub(in crate::shard) fn forget_node(&mut self, node: NodeId, now: Now) {
         let stays = |it: &MqttInput| it.owner.session.node() != node;
         self.requests.retain(stays);
+        self.fetches.forget_node(node);
         self.reads.retain(stays);
         self.suspended.retain(stays);
         self.flushes.retain(|_, flushes| {
@@ -186,7 +195,8 @@ impl MqttLeader {
         }
         let expiry = index.deadlines.first().filter(|_| self.expiring == 0);
         self.wake = if self.requests.is_empty() && self.reads.is_empty() {
-            earlier(self.unwatched.first(), expiry.map(|it| wake_for(it.0, now)))
+            let own = earlier(self.unwatched.first(), self.fetches.deadline());
+            earlier(own, expiry.map(|it| wake_for(it.0, now)))
         } else if context.proposals.len() >= PROPOSED_BYTES {
             Some(now.mono.plus_millis(AGAIN_MILLIS))
         } else {
@@ -231,6 +241,8 @@ impl Shard {
                 self.check_flush((publisher, end), input, context);
             }
         }
+        let from = (self.options.shard, &mut self.batch_numbers);
+        self.leader.mqtt.fetches.start(from, context);
         self.read_retained(context);
         self.leader.mqtt.run_timers(&self.mqtt, context);
     }
