@@ -10,6 +10,7 @@ use futures_lite::stream;
 use tokio::sync::Semaphore;
 use tokio::task::JoinError;
 use tonic::{Request, Response, Status};
+use warren_broker_core::definitions::mqtt::StoreName;
 use warren_broker_core::topology::{Queue, Vhost};
 use warren_cluster_core::ids::NodeId;
 
@@ -180,6 +181,12 @@ fn shutting_down(_: JoinError) -> Status {
     Status::unavailable("the node is shutting down")
 }
 
+/// MQTT's 16 session stores per vhost are shown only by name. Their records would look like a
+/// backlog, and displace the real queues from a sorted list.
+fn is_listed(queue: &Queue) -> bool {
+    !matches!(StoreName::parse(&queue.name), Some(StoreName::Sessions(_)))
+}
+
 fn queues(view: &View, request: &proto::ListQueueStatusRequest) -> Vec<(Arc<Vhost>, Arc<Queue>)> {
     let mut found: Vec<(Arc<Vhost>, Arc<Queue>)> = Vec::new();
     for vhost in view.topology.vhosts() {
@@ -191,7 +198,7 @@ fn queues(view: &View, request: &proto::ListQueueStatusRequest) -> Vec<(Arc<Vhos
             let with_vhost = |queue: &Arc<Queue>| (Arc::clone(vhost), Arc::clone(queue));
             match &request.name {
                 Some(name) => found.extend(vhost.queue(name).map(with_vhost)),
-                None => found.extend(vhost.queues().map(with_vhost)),
+                None => found.extend(vhost.queues().filter(|it| is_listed(it)).map(with_vhost)),
             }
         }
     }

@@ -24,9 +24,9 @@ use tokio::time::Sleep;
 use warren_broker_core::client::{ClientSession, State};
 use warren_broker_core::dispatch::work::{Item, Work};
 use warren_broker_core::endpoint::Env;
-use warren_broker_core::endpoint::event::Event;
+use warren_broker_core::endpoint::event::{Event, STOP_TEXT};
 use warren_broker_core::session::AmqpSession;
-use warren_cluster::Receipt;
+use warren_cluster::{Receipt, warn_throttled};
 use warren_cluster_core::ids::Instant;
 
 use crate::busy_poll::BusyPoll;
@@ -489,6 +489,12 @@ impl<S: ClientSession> Connection<S> {
         };
         let error = info.failure.as_deref().or(framing);
         tracing::debug!(%address, port, user = %info.user, lost, error, "connection ended");
+        if let Some(error) = error.filter(|it| !it.ends_with(STOP_TEXT)) {
+            let (protocol, user) = (info.protocol.name(), &*info.user);
+            let client_id = info.client_id.as_deref();
+            warn_throttled!("connection closed by the server",
+                %address, port, protocol, user, client_id, error);
+        }
     }
 
     /// Reads, handles events and timers, and writes. Returns whether any of that did work.

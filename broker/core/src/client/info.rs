@@ -47,8 +47,10 @@ pub struct SessionInfo {
     pub heartbeat: u64,
     /// The open channels, ordered by number.
     pub channels: Vec<ChannelInfo>,
-    /// The error for which the server has closed the connection, if the protocol may be unable to
-    /// report it to the client.
+    /// MQTT's client identifier.
+    pub client_id: Option<Arc<str>>,
+    /// The error for which the server has closed an MQTT or STOMP connection. Their clients often
+    /// show only that the connection was lost.
     pub failure: Option<String>,
 }
 
@@ -78,6 +80,7 @@ impl SessionInfo {
             channel_max: 0,
             heartbeat: 0,
             channels: Vec::new(),
+            client_id: None,
             failure: None,
         }
     }

@@ -2,6 +2,8 @@
 //!
 //! Invariant: after its release, a session only finishes its publishes and its operations.
 
+use std::sync::Arc;
+
 use warren_cluster_core::batch::Outcome;
 use warren_cluster_core::ids::Instant;
 use warren_protocol::ReplyCode;
@@ -61,6 +63,7 @@ impl Handler for MqttSession {
         channel.global_prefetch_count = self.terms.in_flight_max;
         info.channels.push(channel);
         info.heartbeat = self.client.heartbeat.silence_max_ms() / 1500;
+        info.client_id = Some(Arc::clone(&self.terms.client_id));
         info.failure = self
             .failure
             .as_ref()

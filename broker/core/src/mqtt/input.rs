@@ -15,6 +15,8 @@ use crate::endpoint::context::StepContext;
 const UNCOLLECTED_BYTES_MAX: usize = 64 * 1024;
 /// The maximum size of the packets other than CONNECT and PUBLISH.
 const CONTROL_BYTES_MAX: usize = 2 << 20;
+const NO_CONNECT: &str = "the first packet is not an MQTT CONNECT; \
+    TLS and WebSockets have their own ports, and a PROXY header needs proxy_protocol";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Handled {
@@ -61,7 +63,7 @@ impl MqttSession {
                 self.terms.version = mqtt::connect_version(input).unwrap_or_default();
                 self.options.connect_bytes_max as usize
             }
-            (_, true) => return Err(Failure::protocol("the first packet is not an MQTT CONNECT")),
+            (_, true) => return Err(Failure::protocol(NO_CONNECT)),
         };
         match Header::parse(input, limit)? {
             Some(header) if header.size <= input.len() => match self.handle(header, input, cx)? {

@@ -11,8 +11,11 @@ use super::StompSession;
 use crate::client::{Lifecycle as _, Phase};
 use crate::endpoint::context::StepContext;
 use crate::exception::Exception;
+use crate::printable::printable;
 
 pub(super) const VERSIONS: &str = "1.0,1.1,1.2";
+/// The maximum length of an error's detail in the log.
+const LOGGED_BYTES_MAX: usize = 1024;
 
 #[derive(Debug)]
 pub(super) struct Error {
@@ -94,6 +97,8 @@ impl StompSession {
         frame.name("version").text(VERSIONS);
         frame.body(error.detail.as_bytes());
         if error.is_fatal || matches!(self.client.phase, Phase::Handshake(_)) {
+            let detail = &error.detail[..error.detail.floor_char_boundary(LOGGED_BYTES_MAX)];
+            self.failure = Some(format!("{}: {}", error.message, printable(detail)));
             self.finish(cx);
         }
     }

@@ -68,6 +68,8 @@ pub struct StompSession {
     /// The holder numbers of the subscriptions that their shards are stopping.
     detaching: BTreeMap<Token, u32>,
     transactions: BTreeMap<Box<[u8]>, Transaction>,
+    /// The error for which the server has closed the connection.
+    failure: Option<String>,
 }
 
 /// The response that has to arrive before reading continues.
@@ -107,6 +109,7 @@ impl StompSession {
             subscriptions: BTreeMap::new(),
             detaching: BTreeMap::new(),
             transactions: BTreeMap::new(),
+            failure: None,
         }
     }
 }
@@ -137,6 +140,7 @@ impl Handler for StompSession {
         let of_client = self.client.heartbeat.silence_max_ms() / SILENT_INTERVALS / 1000;
         info.heartbeat = info.heartbeat.max(of_client);
         info.channels.push(self.channel.info());
+        info.failure.clone_from(&self.failure);
     }
 
     fn read(&mut self, input: &[u8], cx: &mut StepContext<'_, '_>) -> usize {
@@ -193,6 +197,12 @@ impl Handler for StompSession {
 
     fn fail(&mut self, error: Exception, _cause: Cause, cx: &mut StepContext<'_, '_>) {
         self.refuse(&error.into(), None, cx);
+    }
+
+    fn timed_out(&mut self, cx: &mut StepContext<'_, '_>) {
+        let text = format!("the client sent nothing for {SILENT_INTERVALS} heartbeat intervals");
+        self.failure = Some(text);
+        self.abort(cx);
     }
 
     fn release(&mut self, cx: &mut StepContext<'_, '_>) {

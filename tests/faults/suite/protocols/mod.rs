@@ -1,5 +1,6 @@
 //! Tests of MQTT and STOMP with real nodes. The ledger test also uses the clients in this module.
 
+mod diagnosis;
 mod external;
 mod failover;
 mod loads;
@@ -19,6 +20,7 @@ use crate::transient_objects::Trio;
 
 pub(crate) const TESTS: crate::Tests = crate::Tests {
     gate: crate::tests![
+        diagnosis::protocols_log_errors_and_list_no_session_stores,
         failover::protocols_keep_their_state_when_a_node_is_killed,
         loads::protocols_carry_checked_loads,
     ],

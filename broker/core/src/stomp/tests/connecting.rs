@@ -136,6 +136,10 @@ fn heartbeats_are_sent_and_a_silent_client_is_closed() {
     assert!(!node.session(client).is_finished());
     node.wait_ms(1);
     assert!(node.session(client).is_over());
+    assert_eq!(
+        node.session(client).info().failure.as_deref(),
+        Some("the client sent nothing for 3 heartbeat intervals")
+    );
 }
 
 #[test]
