@@ -12,6 +12,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tonic::codegen::tokio_stream::Stream;
 use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
+use warren_broker_core::definitions::mqtt::is_group_exchange;
 use warren_broker_core::interchange::diff::{Change, Difference, diff, give_types};
 use warren_broker_core::interchange::{Definitions, ObjectKind, Scope, Section, parse};
 use warren_broker_core::topology::{Exchange, Topology};
@@ -325,8 +326,8 @@ fn compare(broker: &Broker, mut file: Definitions) -> Result<Vec<Difference>, St
     let internal = contents.any(|contents| {
         contents
             .exchanges
-            .values()
-            .any(|exchange| exchange.internal)
+            .iter()
+            .any(|(name, it)| it.internal && !is_group_exchange(name.as_bytes(), it.auto_delete))
     });
     let mut text = Vec::new();
     export(broker, scope, internal, &mut |piece| {

@@ -3,6 +3,7 @@
 //! Invariant: all other properties and headers keep their bytes and their order.
 
 use warren_broker_core::definitions::links::{Shovel, ShovelDestination, ShovelSource, Upstream};
+use warren_broker_core::definitions::mqtt::level_key;
 use warren_protocol::{FieldTable, FieldValue, Properties, Property, ShortString, Table};
 
 use crate::message::{Delivery, Message};
@@ -74,6 +75,7 @@ impl Route {
                 set_headers(&mut message, &FieldTable::new().with(RECEIVED_FROM, passed));
                 check_user_id(upstream, &mut message);
                 message.exchange = spec.name.clone();
+                route_by_mqtt_topic(&mut message);
             }
             Job::Queue(upstream, ..) => {
                 self.record_visit(&mut message, redelivered);
@@ -135,6 +137,7 @@ impl Route {
         if let Some(key) = key {
             message.routing_key = key.clone();
         }
+        route_by_mqtt_topic(message);
     }
 
     fn shovel_entry(&self, spec: &Spec, shovel: &Shovel) -> FieldTable {
@@ -166,6 +169,17 @@ impl Route {
                 })
             }
         }
+    }
+}
+
+/// Restores the second routing key of an MQTT topic with dots, which the source does not deliver.
+fn route_by_mqtt_topic(message: &mut Message) {
+    let properties = Properties::from_raw(&message.properties);
+    if !message.exchange.as_bytes().is_empty()
+        && let Some(key) = level_key(properties, message.routing_key.as_bytes())
+    {
+        let keys = vec![FieldValue::LongStr(key.to_vec())];
+        set_headers(message, &FieldTable::new().with("BCC", keys));
     }
 }
 
@@ -294,6 +308,24 @@ mod tests {
         let [old, new] = [before, after].map(|it| it.headers().expect("has headers").as_bytes());
         assert!(new.starts_with(old) && new.len() > old.len());
         assert_eq!(after.user_id(), None);
+    }
+
+    #[test]
+    fn level_key_is_routed_only_with_its_own_routing_key() {
+        let headers = FieldTable::new().with("x-mqtt-level-key", "a.b/c");
+        for (exchange, key, added) in [("x", "a.b.c", 1), ("x", "other", 0), ("", "a.b.c", 0)] {
+            let mut message = Message {
+                exchange: exchange.try_into().expect("is short"),
+                routing_key: key.try_into().expect("is short"),
+                properties: Properties::EMPTY.edit().headers_from(&headers).finish(),
+                body: Vec::new(),
+            };
+            route_by_mqtt_topic(&mut message);
+            assert_eq!(
+                array_header(&message, "BCC"),
+                vec![FieldValue::from("a.b/c"); added]
+            );
+        }
     }
 
     #[test]

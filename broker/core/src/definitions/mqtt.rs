@@ -6,6 +6,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use sha2::{Digest as _, Sha256};
+use warren_protocol::{Properties, Value};
 
 use crate::splitmix::mix;
 
@@ -171,6 +172,27 @@ pub fn shared_queue(group: &[u8], filter: &[u8]) -> Vec<u8> {
     // A hashed name has no slash, so it differs from all plain names.
     let hash = URL_SAFE_NO_PAD.encode(Sha256::digest(name));
     [SHARED_PREFIX, hash.as_bytes()].concat()
+}
+
+/// Whether an internal exchange has the members of a shared subscription as its bindings.
+#[must_use]
+pub fn is_group_exchange(name: &[u8], auto_delete: bool) -> bool {
+    auto_delete && name.starts_with(SHARED_PREFIX)
+}
+
+/// The header that lets a link keep a topic with dots. It has the topic's level key, in which dots
+/// and slashes are swapped. Unlike `CC`, it has no effect if an application copies it.
+pub const LEVEL_KEY_HEADER: &str = "x-mqtt-level-key";
+
+/// The value of [`LEVEL_KEY_HEADER`], if it belongs to this routing key.
+#[must_use]
+pub fn level_key<'a>(properties: Properties<'a>, routing_key: &[u8]) -> Option<&'a [u8]> {
+    let Ok(Some(Value::LongStr(key))) = properties.headers()?.get(LEVEL_KEY_HEADER.as_bytes())
+    else {
+        return None;
+    };
+    let dotted = key.0.iter().map(|it| if *it == b'/' { &b'.' } else { it });
+    dotted.eq(routing_key).then_some(key.0)
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ use warren_protocol::table::FieldTable;
 
 use super::{ObjectKind, PRODUCT, destination_type, values};
 use crate::auth::password;
+use crate::definitions::mqtt::is_group_exchange;
 use crate::definitions::{DestinationKind, HashingAlgorithm, PolicyKind, PolicyRow};
 use crate::topology::{Binding, Exchange, Topology, Vhost};
 
@@ -455,7 +456,7 @@ impl File<'_> {
 
     fn exchanges(&mut self, vhost: &Vhost) {
         let written = |exchange: &&Arc<Exchange>| {
-            is_exported(exchange) && (self.internal || !exchange.row.internal)
+            is_exported(exchange) && (self.internal || !is_internal(exchange))
         };
         let mut exchanges: Vec<_> = vhost.exchanges().filter(written).collect();
         exchanges.sort_unstable_by(|a, b| a.name.cmp(&b.name));
@@ -533,6 +534,12 @@ fn is_exported(exchange: &Exchange) -> bool {
     exchange.is_kept() && !exchange.is_predeclared() && !exchange.name.starts_with(b"amq.")
 }
 
+/// The exchange of a shared MQTT subscription is always exported. Without it, an import would
+/// create a queue that has no members and is never deleted.
+fn is_internal(exchange: &Exchange) -> bool {
+    exchange.row.internal && !is_group_exchange(&exchange.name, exchange.row.auto_delete)
+}
+
 fn in_order(a: &Binding, b: &Binding) -> Ordering {
     let arguments = |binding: &Binding| values::to_text(&binding.arguments);
     (a.source.cmp(&b.source))
@@ -554,7 +561,7 @@ fn ends_exist(vhost: &Vhost, binding: &Binding) -> bool {
 pub(crate) fn touches_internal(vhost: &Vhost, binding: &Binding) -> bool {
     let internal = |name: &[u8]| {
         let exchange = vhost.exchange(name);
-        exchange.is_some_and(|exchange| exchange.row.internal && !exchange.is_predeclared())
+        exchange.is_some_and(|exchange| is_internal(exchange) && !exchange.is_predeclared())
     };
     internal(&binding.source)
         || (binding.destination_kind == DestinationKind::Exchange && internal(&binding.destination))

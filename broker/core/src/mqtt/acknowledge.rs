@@ -230,9 +230,10 @@ impl MqttSession {
     }
 
     fn write_staged(&mut self, id: u16, awaits: Awaits) {
-        let packet = self.window.staged.pop_front().unwrap_or_default();
-        self.window.staged_bytes -= packet.len();
-        self.client.out().extend_from_slice(&packet);
+        let (head, payload) = self.window.staged.pop_front().unwrap_or_default();
+        self.window.staged_bytes -= head.len() + payload.len();
+        self.client.out().extend_from_slice(&head);
+        self.client.outbox.append(&payload, &payload);
         if let Some(entry) = self.window.get(id) {
             entry.awaits = awaits;
         }

@@ -18,6 +18,7 @@ use super::failure::Failure;
 use super::keys::{self, KEY_BYTES_MAX};
 use super::subscriptions::binding_key;
 use super::{MqttOptions, Terms};
+use crate::definitions::mqtt::{LEVEL_KEY_HEADER, level_key};
 use crate::endpoint::producer::Publish;
 use crate::message::native::MqttPart;
 use crate::message::{self, MessageParts};
@@ -147,7 +148,7 @@ impl Buffers {
                     keys::push_level_key(topic, origin.options.sparkplug, &mut self.response_key);
                 }
                 // AMQP would take these headers for routing keys.
-                Property::User("CC" | "BCC", _) => {}
+                Property::User("CC" | "BCC" | LEVEL_KEY_HEADER, _) => {}
                 Property::User(name, value) if name.len() <= 255 => {
                     amqp.headers.push((name, value.as_bytes()))
                 }
@@ -189,11 +190,18 @@ impl Buffers {
         }
     }
 
-    /// Adds the level key as a second routing key.
+    /// Adds the level key as a second routing key, and as a header for links.
     pub(super) fn with_level_key(&self, properties: Properties<'_>) -> Vec<u8> {
         let mut headers = properties.headers().unwrap_or_default().as_bytes().to_vec();
         let keys = vec![FieldValue::LongStr(self.level_key.clone())];
-        FieldTable::new().with("BCC", keys).encode(&mut headers);
+        let mut added = FieldTable::new().with("BCC", keys);
+        if !self.has_long_key() {
+            added = added.with(
+                LEVEL_KEY_HEADER,
+                FieldValue::LongStr(self.level_key.clone()),
+            );
+        }
+        added.encode(&mut headers);
         properties
             .edit()
             .headers(Table::from_raw(&headers))
@@ -371,7 +379,11 @@ impl<'a> StoredMessage<'a> {
                 return true;
             }
         }
-        push_topic_name(self.parts.routing_key, sparkplug, &mut buffers.topic)
+        let mut key = self.parts.routing_key;
+        if message::hides_bcc(self.parts.properties) {
+            key = level_key(Properties::from_raw(self.parts.properties), key).unwrap_or(key);
+        }
+        push_topic_name(key, sparkplug, &mut buffers.topic)
     }
 
     /// The topics of the `CC` and `BCC` keys of a message from another protocol.
@@ -447,6 +459,7 @@ fn properties_from_amqp(amqp: Properties<'_>, sparkplug: bool, out: &mut Vec<u8>
         };
         let mut put = |text: &str| Property::User(name, text).encode(out);
         match (name, value) {
+            (LEVEL_KEY_HEADER, _) => {}
             (RESPONSE_TOPIC, Value::LongStr(key)) if response_topic.is_empty() => {
                 push_topic_name(key.0, sparkplug, &mut response_topic);
             }

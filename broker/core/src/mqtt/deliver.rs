@@ -8,7 +8,7 @@
 
 use bytes::Bytes;
 use warren_cluster_core::broken;
-use warren_protocol::mqtt::{Packet, Properties, Property, Publish, QoS, Version, topic};
+use warren_protocol::mqtt::{Properties, Property, Publish, QoS, Version, topic};
 
 use super::acknowledge::StepLog;
 use super::convert::{Buffers, StoredMessage};
@@ -411,9 +411,10 @@ impl Deliverer<'_> {
         }
         let publish = plan.packet(self.buffers, message);
         if plan.is_staged {
-            let bytes = Packet::Publish(publish).to_vec(version);
-            self.window.staged_bytes += bytes.len();
-            self.window.staged.push_back(bytes);
+            let (mut head, payload) = (Vec::new(), message.slice_ref(publish.payload));
+            publish.encode_head(version, &mut head);
+            self.window.staged_bytes += head.len() + payload.len();
+            self.window.staged.push_back((head, payload));
         } else {
             publish.encode_head(version, outbox.tail());
             outbox.append(message, publish.payload);

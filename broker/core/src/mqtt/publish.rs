@@ -206,6 +206,7 @@ impl MqttSession {
             };
             producer.batches_end = producer.batches_end.max(batch + 1);
             producer.count_publish(address.exchange, body, 1);
+            producer.use_credit_of_route(&address, properties, endpoint, cx);
             if cx.vhost.is_some_and(|vhost| vhost.is_traced()) {
                 endpoint.trace_publish(CHANNEL, &message, &[], cx);
             }

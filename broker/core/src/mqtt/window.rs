@@ -8,6 +8,7 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
+use bytes::Bytes;
 use warren_cluster_core::ids::Instant;
 
 use crate::dispatch::mqtt::FREE_PACKET_IDS;
@@ -53,8 +54,9 @@ pub(super) struct SendWindow {
     pub(super) extra_tags: Vec<(u16, u64)>,
     /// The messages of the session's queue that this connection has sent most recently.
     sent: VecDeque<Range<u64>>,
-    /// The packets of the deliveries that await [`Awaits::SendingCommit`], oldest first.
-    pub(super) staged: VecDeque<Vec<u8>>,
+    /// The packets of the deliveries that await [`Awaits::SendingCommit`], oldest first. Each is a
+    /// head and a payload, because all subscribers share the payload's memory.
+    pub(super) staged: VecDeque<(Vec<u8>, Bytes)>,
     pub(super) staged_bytes: usize,
     /// The topics that have an alias, sorted by topic.
     aliases: Vec<(Box<str>, u16)>,

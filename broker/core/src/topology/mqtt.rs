@@ -63,7 +63,8 @@ impl Vhost {
 }
 
 impl Queue {
-    pub(crate) fn is_declared_by_mqtt(&self) -> bool {
+    #[must_use]
+    pub fn is_declared_by_mqtt(&self) -> bool {
         self.row.arguments.get(mqtt::MARKER).is_some()
     }
 

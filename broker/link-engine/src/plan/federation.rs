@@ -180,7 +180,8 @@ fn can_be_federated(queue: &Queue) -> bool {
     // No broker lets a link declare a server-generated name.
     let is_private = row.is_exclusive() || (row.auto_delete && queue.name.starts_with(b"amq."));
     let is_internal = queue.is_own() || row.arguments.get("x-internal-purpose").is_some();
-    !is_stream && !is_private && !is_internal
+    // A link would replace the topic of each MQTT message with the queue's name.
+    !is_stream && !is_private && !is_internal && !queue.is_declared_by_mqtt()
 }
 
 /// The federation key of a policy, and its value.

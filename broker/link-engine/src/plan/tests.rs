@@ -178,3 +178,19 @@ fn stream_shovel_has_another_source_after_a_change_of_its_stream_or_start_but_no
         original
     );
 }
+
+#[test]
+fn queue_of_an_mqtt_subscription_is_not_federated() {
+    let mut topology = federated(0, 1, "many");
+    add_set(&mut topology, 1, 1);
+    let before = plan(&topology, &Settings::default()).links.len();
+    let mut row = QueueRow::clone(&topology.queues().next().expect("q0").row);
+    row.arguments = FieldTable::new().with("x-mqtt", true);
+    let (vhost, name) = ("/", b"q1");
+    put(
+        &mut topology,
+        QueueKey { vhost, name }.encode(),
+        row.encode(),
+    );
+    assert_eq!(plan(&topology, &Settings::default()).links.len(), before);
+}

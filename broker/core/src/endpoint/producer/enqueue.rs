@@ -7,7 +7,7 @@ use warren_cluster_core::broken;
 use warren_cluster_core::ids::ShardId;
 use warren_protocol::{FieldValue, Properties, Table};
 
-use super::{Producer, routing};
+use super::{Producer, Publish, routing};
 use crate::definitions::{HOLDING_QUEUE, LOSSLESS_SINCE};
 use crate::dispatch::dead_letters;
 use crate::dispatch::publish::ConfirmRun;
@@ -138,6 +138,25 @@ impl Producer {
         } else {
             self.enqueue_slow_path(parts, found, queues, seq, endpoint, cx)
         }
+    }
+
+    /// Applies `slow-publish` to a message that a shard routes later.
+    pub(crate) fn use_credit_of_route(
+        &self,
+        publish: &Publish<'_>,
+        properties: Properties<'_>,
+        endpoint: &mut Endpoint,
+        cx: &mut StepContext<'_, '_>,
+    ) {
+        let Some(vhost) = cx.vhost.filter(|it| it.may_slow_or_hold()) else {
+            return;
+        };
+        let mut routing = endpoint.take_routing();
+        if routing.route(vhost, publish, properties).is_ok() {
+            let (found, _) = routing.found();
+            QueueGroups::default().fill(self.channel, Some(vhost), found, None, endpoint, cx);
+        }
+        endpoint.put_routing(routing);
     }
 
     /// The slow path: for several queues, tracing, or queues that can refuse or delay a message.

@@ -12,6 +12,7 @@ use super::contents::{VhostImport, file_key};
 use super::links::delete_link_parameter;
 use super::policies::delete_policy;
 use super::{Action, Planner, UnitPlan};
+use crate::definitions::mqtt::is_group_exchange;
 use crate::definitions::{DestinationKind, ExchangeKey, Store};
 use crate::interchange::{BindingDefinition, ObjectKind, touches_internal};
 use crate::topology::{Binding, Exchange, Queue, Vhost};
@@ -53,12 +54,17 @@ impl VhostImport<'_> {
             return;
         };
         let text = |name: &[u8]| String::from_utf8_lossy(name).into_owned();
+        let is_pruned_group = |exchange: &Exchange| {
+            of_queues
+                && is_group_exchange(&exchange.name, exchange.row.auto_delete)
+                && !self.wanted.queues.contains_key(&text(&exchange.name))
+        };
         let deleted_exchanges = exchanges(vhost, |exchange| {
             of_exchanges
                 && exchange.is_kept()
                 && !exchange.name.starts_with(b"amq.")
                 && !exchange.is_predeclared()
-                && !exchange.row.internal
+                && (!exchange.row.internal || is_pruned_group(exchange))
                 && !self.wanted.exchanges.contains_key(&text(&exchange.name))
         });
         let deleted_queues = queues(vhost, |queue| {

@@ -6,6 +6,7 @@ use warren_protocol::{
 };
 
 use super::rig::*;
+use crate::definitions::mqtt::level_key;
 use crate::definitions::{BindingKey, DestinationKind};
 use crate::session::tests::discards::consume;
 use crate::session::tests::world::{publish_frames, short};
@@ -82,7 +83,7 @@ fn amqp_consumer_gets_the_converted_properties() {
 }
 
 #[test]
-fn dotted_topic_has_the_routing_key_of_rabbitmq_and_no_visible_second_key() {
+fn dotted_topic_has_the_routing_key_of_rabbitmq_and_its_level_key_in_a_header() {
     for (sparkplug, key) in [(false, "spBv1.0.a.b"), (true, "spBv1___0.a.b")] {
         for publish in [
             message("spBv1.0/a.b", "x", 0),
@@ -92,10 +93,9 @@ fn dotted_topic_has_the_routing_key_of_rabbitmq_and_no_visible_second_key() {
             rig.options.sparkplug = sparkplug;
             let received = through_amqp(rig, publish, key);
             let received = Amqp::from_raw(&received);
-            assert!(
-                received.headers().unwrap_or_default().is_empty(),
-                "{received:?}"
-            );
+            assert_eq!(received.headers().unwrap_or_default().iter().count(), 1);
+            let second = level_key(received, key.as_bytes());
+            assert!(second.is_some_and(|it| it.ends_with(b"0.a/b")));
             assert_eq!(received.delivery_mode(), Some(1));
         }
     }

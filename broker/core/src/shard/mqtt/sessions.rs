@@ -363,11 +363,15 @@ impl Shard {
         (message, now): (Logged<'_>, Time),
         context: &mut Context<'_, Effect>,
     ) {
-        if let Some(record) = SessionRecord::decode(message.bytes)
-            && record.expiry > 0
-            && self.vacate((store, record.client_id), true, context)
-            && let Some(address) = self.append_to_store(store, message, None, context)
-        {
+        let Some(record) = SessionRecord::decode(message.bytes).filter(|it| it.expiry > 0) else {
+            return;
+        };
+        if !self.vacate((store, record.client_id), true, context) {
+            // The client has a newer session. Without a session, the queue would never expire.
+            if let Some(queue) = record.queue {
+                self.adopt_queue((store, record.client_id), queue, context);
+            }
+        } else if let Some(address) = self.append_to_store(store, message, None, context) {
             let session = Session {
                 offline_since: now,
                 expiry: record.expiry,

@@ -306,6 +306,7 @@ fn largest_session_is_checkpointed_at_one_index() {
     let unsent = UnsentRetained {
         filters: vec![7; UNSENT_FILTERS_MAX],
         after: vec![b't'; 255].into(),
+        live_from: Some(9),
     };
     stores.update(
         1,
@@ -357,6 +358,18 @@ fn restored_session_expires_with_its_queue_and_has_no_will() {
     stores.restore(SESSIONS, &saved);
     assert!(stores.after(8999).is_empty() && !stores.has_closed_queue());
     assert!(stores.after(1).is_empty() && stores.has_closed_queue() && stores.is_empty());
+}
+
+#[test]
+fn restored_queue_joins_a_newer_session() {
+    let mut stores = Stores::new();
+    let mut state = stores.connect(1, resume(None));
+    stores.restore(SESSIONS, &[record(9, Some(QUEUE))]);
+    state.queue = Some(QUEUE);
+    assert_eq!(
+        stores.ask(1, MqttRequest::Describe),
+        Some(MqttReply::Connected(state))
+    );
 }
 
 #[test]
