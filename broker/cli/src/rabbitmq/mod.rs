@@ -215,7 +215,7 @@ async fn dispatch(verb: Action, call: &Call) -> Result<()> {
         Action::Links(verb) => links::run(verb, call).await,
         Action::Clients(verb) => clients::run(verb, call).await,
         Action::Runtime(verb) => runtime::run(verb, call).await,
-        Action::Plugins(verb) => plugins::run(verb, call),
+        Action::Plugins(verb) => plugins::run(verb, call).await,
         Action::HashPassword { password } => users::hash_password(password, call),
         Action::Other(words) => foreign(words.first().map_or("", String::as_str)),
     }

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Subcommand;
@@ -14,11 +15,17 @@ use warren_broker_core::definitions::Pattern;
 
 use super::output::named;
 use super::{Call, Failure, SOFTWARE, UNAVAILABLE, USAGE};
+use warren_api::admin_v1::DescribeNodeRequest;
+use warren_api::admin_v1::diagnostics_client::DiagnosticsClient;
 use warren_config::environment;
+use warren_config::protocols::OptionalProtocol;
 use warren_config::rabbitmq::enabled_plugins::{EnabledPlugins, LISTENING, listeners};
 use warren_config::rabbitmq::plugins::{
     BUILT_IN, FEATURE_FLAGS, INTERCEPTORS, note, protocol, protocols,
 };
+
+/// These subcommands also work without a node, so they wait only this long for one.
+const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(clap::Args)]
 pub(super) struct Names {
@@ -67,7 +74,7 @@ pub(super) enum Action {
     },
 }
 
-pub(super) fn run(verb: Action, call: &Call) -> Result<()> {
+pub(super) async fn run(verb: Action, call: &Call) -> Result<()> {
     let out = &call.output;
     match verb {
         Action::Enable(Names { names, .. }) => {
@@ -81,12 +88,13 @@ pub(super) fn run(verb: Action, call: &Call) -> Result<()> {
         Action::IsEnabled(Names { names, .. }) => {
             require(&names, UNAVAILABLE)?;
             let listed = EnabledPlugins::read(&environment())?.names;
-            let listed = listed.unwrap_or_default();
-            if let Some(name) = names
-                .iter()
-                .find(|it| !enabled(&listed).contains(&it.as_str()))
-            {
-                bail!(Failure(UNAVAILABLE, format!("{name} is not enabled")));
+            let served = served_protocols(call).await;
+            let all = enabled(&listed.unwrap_or_default(), served.as_ref());
+            if let Some(name) = names.iter().find(|it| !all.contains(&(it.as_str(), true))) {
+                bail!(Failure(
+                    UNAVAILABLE,
+                    format!("{name} is not enabled on the node")
+                ));
             }
             out.passed(format!("Enabled: {}", names.join(", ")))
         }
@@ -110,7 +118,7 @@ pub(super) fn run(verb: Action, call: &Call) -> Result<()> {
             };
             update(call, |list| list.retain(is_kept))
         }
-        Action::List(listing) => list(&listing, call),
+        Action::List(listing) => list(&listing, call).await,
         Action::ListFeatureFlags { columns } => {
             let row = |(name, description)| {
                 json!({
@@ -155,16 +163,39 @@ fn update(call: &Call, change: impl FnOnce(&mut Vec<String>)) -> Result<()> {
     call.output.passed("Plugin configuration changed.")
 }
 
-/// The plugins that are on if `enabled_plugins` has these names.
-fn enabled(listed: &[String]) -> Vec<&'static str> {
-    let mut names = Vec::from(BUILT_IN);
-    names.extend(
-        INTERCEPTORS
-            .into_iter()
-            .filter(|name| listed.iter().any(|it| it == name)),
-    );
-    names.extend(protocols(listed).into_iter().map(|it| it.plugin()));
-    names
+/// The protocols for which the node listens. It is `None` if no node responds.
+async fn served_protocols(call: &Call) -> Option<BTreeSet<OptionalProtocol>> {
+    let describe = async {
+        let mut client = DiagnosticsClient::new(call.connect().await.ok()?);
+        client.describe_node(DescribeNodeRequest {}).await.ok()
+    };
+    let node = tokio::time::timeout(NODE_TIMEOUT, describe).await.ok()??;
+    let listeners = node.into_inner().listeners.into_iter();
+    Some(
+        listeners
+            .filter_map(|it| OptionalProtocol::of_listener(&it.protocol))
+            .collect(),
+    )
+}
+
+/// The enabled plugins, and whether each one runs. `listed` are the names in `enabled_plugins`.
+fn enabled(
+    listed: &[String],
+    served: Option<&BTreeSet<OptionalProtocol>>,
+) -> Vec<(&'static str, bool)> {
+    let interceptors = INTERCEPTORS
+        .into_iter()
+        .filter(|name| listed.iter().any(|it| it == name));
+    let running = BUILT_IN
+        .into_iter()
+        .chain(interceptors)
+        .map(|it| (it, true));
+    let wanted = protocols(listed);
+    let served = served.unwrap_or(&wanted);
+    let optional = wanted
+        .union(served)
+        .map(|it| (it.plugin(), served.contains(it)));
+    running.chain(optional).collect()
 }
 
 fn is_built_in(name: &str) -> bool {
@@ -181,32 +212,45 @@ fn require(names: &[String], code: i32) -> Result<()> {
 
 /// Lists built-in plugins as implicitly enabled unless `enabled_plugins` names them, because
 /// provisioning tools disable every explicitly enabled plugin that they have not requested.
-fn list(listing: &Listing, call: &Call) -> Result<()> {
+async fn list(listing: &Listing, call: &Call) -> Result<()> {
     let explicit = EnabledPlugins::read(&environment())?
         .names
         .unwrap_or_default();
     let invalid = format!("'{}' is not a valid regular expression", listing.pattern);
     ensure!(Pattern::is_valid(&listing.pattern), Failure(USAGE, invalid));
     let pattern = Pattern::new(&listing.pattern);
-    let names = enabled(&explicit).into_iter();
-    let names = names.filter(|it| pattern.matches(it.as_bytes()));
-    let marked = names.map(|name| (name, explicit.iter().any(|it| it == name)));
-    let shown = marked.filter(|(_, is_explicit)| *is_explicit || !listing.enabled);
+    let all = enabled(&explicit, served_protocols(call).await.as_ref()).into_iter();
+    let matching = all.filter(|it| pattern.matches(it.0.as_bytes()));
+    let marked = matching.map(|(name, runs)| (name, runs, explicit.iter().any(|it| it == name)));
+    let shown = marked.filter(|(.., is_explicit)| *is_explicit || !listing.enabled);
     if call.output.is_json() {
-        let all = shown.map(|(name, is_explicit)| {
+        let all = shown.map(|(name, runs, is_explicit)| {
             let enabled = if is_explicit { "enabled" } else { "implicit" };
-            json!({ "name": name, "enabled": enabled, "running": true })
+            json!({ "name": name, "enabled": enabled, "running": runs })
         });
         let all = json!({ "plugins": Vec::from_iter(all) });
         return Ok(crate::output::json(&all)?);
     }
-    for (name, is_explicit) in shown {
-        let mark = match (listing.minimal, is_explicit) {
-            (true, _) => "",
-            (false, true) => "[E*] ",
-            (false, false) => "[e*] ",
-        };
-        writeln!(io::stdout(), "{mark}{name}")?;
+    for (name, runs, is_explicit) in shown {
+        if !listing.minimal {
+            let source = if is_explicit { 'E' } else { 'e' };
+            write!(io::stdout(), "[{source}{}] ", if runs { '*' } else { ' ' })?;
+        }
+        writeln!(io::stdout(), "{name}")?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn responding_node_decides_which_protocols_run() {
+        let listed = ["rabbitmq_mqtt".to_owned()];
+        let served = BTreeSet::from([OptionalProtocol::Stomp]);
+        let expected = [("rabbitmq_mqtt", false), ("rabbitmq_stomp", true)];
+        assert!(enabled(&listed, Some(&served)).ends_with(&expected));
+        assert!(enabled(&listed, None).ends_with(&[("rabbitmq_mqtt", true)]));
+    }
 }
