@@ -81,7 +81,7 @@ impl StompSession {
                 self.cancel(number, &cause, cx);
             }
             Outgoing::Reply { .. } => {
-                self.client.endpoint.counters().discards[Discard::ConsumerGone] += 1
+                self.client.endpoint.counters().discards[Discard::ConsumerGone] += 1;
             }
             // This session holds no deliveries back, and never queues these entries.
             Outgoing::Resume { .. } | Outgoing::Ended { .. } => {}

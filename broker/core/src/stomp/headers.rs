@@ -99,7 +99,7 @@ pub(super) fn to_properties(head: &Head<'_>, reply_queue: Option<&[u8]>) -> Resu
             Property::Priority => out.put_u8(number(name, value)?),
             Property::Timestamp => out.put_u64(number(name, value)?),
             Property::ReplyTo => {
-                put_short(&mut out, name.as_bytes(), reply_queue.unwrap_or(value))?
+                put_short(&mut out, name.as_bytes(), reply_queue.unwrap_or(value))?;
             }
             _ => put_short(&mut out, name.as_bytes(), value)?,
         }

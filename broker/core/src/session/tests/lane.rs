@@ -234,7 +234,7 @@ impl Lane {
             }
             // The ids of these tests' own sessions name node 0.
             LaneInput::FetchRows { node, ticket } if node.0 == 0 => {
-                outputs.caught_up.push((ticket, true))
+                outputs.caught_up.push((ticket, true));
             }
             LaneInput::FetchRows { ticket, .. } => self.lookups.push(ticket),
             LaneInput::Transact {
