@@ -150,7 +150,7 @@ impl Buffers {
                 // AMQP would take these headers for routing keys.
                 Property::User("CC" | "BCC" | LEVEL_KEY_HEADER, _) => {}
                 Property::User(name, value) if name.len() <= 255 => {
-                    amqp.headers.push((name, value.as_bytes()))
+                    amqp.headers.push((name, value.as_bytes()));
                 }
                 _ => {}
             }
@@ -464,7 +464,7 @@ fn properties_from_amqp(amqp: Properties<'_>, sparkplug: bool, out: &mut Vec<u8>
                 push_topic_name(key.0, sparkplug, &mut response_topic);
             }
             (CORRELATION_DATA, Value::LongStr(data)) if correlation.is_none() => {
-                correlation = Some(data.0)
+                correlation = Some(data.0);
             }
             (_, Value::LongStr(text)) => portable(text.0).into_iter().for_each(put),
             (_, Value::Bool(flag)) => put(if flag { "true" } else { "false" }),

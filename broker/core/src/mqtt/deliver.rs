@@ -326,7 +326,7 @@ impl Deliverer<'_> {
         };
         match source {
             Source::Session(_) | Source::Resent(_) => {
-                self.subscriptions.for_each_match(name, apply)
+                self.subscriptions.for_each_match(name, apply);
             }
             Source::Group(filter, _) | Source::Retained(filter) => {
                 // A message that the filter has not routed has reached the queue in another way.

@@ -176,7 +176,7 @@ impl Handler for MqttSession {
             Outgoing::Messages { number, messages } => {
                 self.with_deliverer(|it, client, consumers| {
                     client.deliver(consumers, number, messages, it, cx);
-                })
+                });
             }
             Outgoing::Resume { .. } => {
                 self.with_deliverer(|it, client, consumers| client.deliver_held(consumers, it, cx));

@@ -119,7 +119,7 @@ impl MqttSession {
             Packet::PingReq => self.send(&Packet::PingResp),
             Packet::Disconnect(status) => self.handle_disconnect_packet(status, cx)?,
             Packet::Connect(connect) if self.handshake.is_some() => {
-                self.handle_connect(connect, cx)?
+                self.handle_connect(connect, cx)?;
             }
             other => {
                 let text = format!("a connected client must not send {}", other.kind().name());

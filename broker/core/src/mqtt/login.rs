@@ -92,7 +92,7 @@ impl MqttSession {
                     terms.aliases_max = max.min(self.options.topic_aliases_max);
                 }
                 Property::AuthenticationMethod(_) | Property::AuthenticationData(_) => {
-                    is_enhanced = true
+                    is_enhanced = true;
                 }
                 _ => {}
             }

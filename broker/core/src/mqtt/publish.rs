@@ -61,7 +61,7 @@ impl MqttSession {
                     return Err(Failure::new(Reason::TOPIC_ALIAS_INVALID, text));
                 }
                 Property::TopicAlias(alias) => {
-                    drop(self.aliases.insert(alias, publish.topic.into()))
+                    drop(self.aliases.insert(alias, publish.topic.into()));
                 }
                 _ => {}
             }

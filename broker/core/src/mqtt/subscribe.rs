@@ -26,6 +26,7 @@ const TO_SUBSCRIBE: &[Access] = &[Access::Configure, Access::Write, Access::Read
 pub(super) const TO_RECEIVE: &[Access] = &[Access::Read];
 
 /// The packets that the client gets once its subscriptions have changed.
+#[expect(clippy::enum_variant_names, reason = "these are the packets' names")]
 pub(super) enum Response {
     ConnAck {
         session_present: bool,
@@ -302,7 +303,7 @@ impl MqttSession {
                 None => return Ok(None),
                 Some(Err(_)) => drop(changes.insert(filter, None)),
                 Some(Ok(())) if is_shared(&filter) => {
-                    drop(changes.insert(filter, Some(subscription)))
+                    drop(changes.insert(filter, Some(subscription)));
                 }
                 Some(Ok(())) => self.subscriptions.insert(subscription),
             }

@@ -60,6 +60,10 @@ pub struct OperationContext<'a> {
 
 /// The result of one step of an operation.
 #[derive(Debug)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "it is returned, and never stored"
+)]
 pub enum Progress {
     /// The operation waits for a response with its token.
     Waiting(Control),

@@ -67,7 +67,7 @@ fn export_has_the_members_of_a_shared_subscription() {
     };
     let mut text = Vec::new();
     export(&rig.world.topology, &options, &mut |it| {
-        text.extend_from_slice(it)
+        text.extend_from_slice(it);
     })
     .expect("the scope exists");
     let file = parse(&text, None).expect("a valid file");

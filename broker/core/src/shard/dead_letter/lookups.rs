@@ -101,7 +101,7 @@ impl Forwarding {
         self.lookups.pending.insert(store, failed);
         self.lookups
             .retry_at
-            .get_or_insert(now.plus_millis(AGAIN_MILLIS));
+            .get_or_insert_with(|| now.plus_millis(AGAIN_MILLIS));
     }
 
     fn resume(&mut self, queue: QueueId) {

@@ -294,13 +294,8 @@ impl Forwarding {
             bytes: estimate.max(bytes.sum::<usize>() as u64),
             released_by,
         };
-        self.expected += posting.letters;
-        self.expected_bytes += posting.bytes;
-        if let Some(target) = released_by {
-            self.senders.entry(target).or_default().posting += 1;
-        }
         let is_large = posting.bytes > estimate;
-        self.posting.push_back(posting);
+        self.add_posting(posting);
         context
             .proposals
             .push(|out| command::encode_route(out, queue, message, head, to));
@@ -311,6 +306,15 @@ impl Forwarding {
         {
             self.cancel_routing(|_| true);
         }
+    }
+
+    fn add_posting(&mut self, posting: Posting) {
+        self.expected += posting.letters;
+        self.expected_bytes += posting.bytes;
+        if let Some(target) = posting.released_by {
+            self.senders.entry(target).or_default().posting += 1;
+        }
+        self.posting.push_back(posting);
     }
 }
 

@@ -48,6 +48,7 @@ struct Connection {
     socket: Socket,
     number: u64,
     is_accepted: bool,
+    has_live_message: bool,
     will: Option<usize>,
 }
 
@@ -242,6 +243,7 @@ impl Device {
             socket,
             number: ledger.connections,
             is_accepted: false,
+            has_live_message: false,
             will: will.map(|it| it.0),
         });
         let limit = Property::ReceiveMaximum(any(&mut self.rng, &[2, 20, 1000]));
@@ -337,7 +339,7 @@ impl Device {
         match packet {
             Packet::ConnAck(ack) if !ack.reason.is_error() => self.accepted(ack, ledger),
             Packet::SubAck(ack) if ack.codes.iter().all(|it| *it < 0x80) => {
-                self.is_subscribed = true
+                self.is_subscribed = true;
             }
             Packet::SubAck(_) => self.subscribe(),
             Packet::Publish(publish) => self.delivered(publish, ledger),
@@ -453,6 +455,19 @@ impl Device {
         let Some(number) = ledger.identify(publish) else {
             return;
         };
+        if let Some(connection) = self
+            .connection
+            .as_mut()
+            .filter(|_| self.role == Role::Viewer)
+        {
+            if publish.retain && connection.has_live_message {
+                ledger.violate(
+                    "mqtt-retained-newest",
+                    format!("retained message {number} follows a live one"),
+                );
+            }
+            connection.has_live_message |= !publish.retain;
+        }
         let is_pending = publish.qos == QoS::ExactlyOnce && !self.pending.insert(publish.id);
         let is_new = match self.role {
             Role::Observer(_) => ledger.observe(&mut self.arrivals, (number, publish), is_pending),

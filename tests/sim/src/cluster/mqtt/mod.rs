@@ -1,7 +1,7 @@
 //! Runs MQTT and STOMP clients against real sessions in a cluster with faults (decision 0122).
 //!
-//! A run has one or two periods of load and faults. After each, the faults end, and the clients must
-//! reach the state that MQTT's guarantees require.
+//! A run has one or two periods of load and faults. After each, the faults end, and the clients
+//! must reach the state that MQTT's guarantees require.
 
 mod device;
 mod ledger;
