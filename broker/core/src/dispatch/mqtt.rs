@@ -133,9 +133,24 @@ impl SessionStore {
         self.send(store, MqttRequest::Flush { publisher }, token, work);
     }
 
+    pub fn next_retained_id(&self, token: Token, work: &mut Work) {
+        self.send(self.retained, MqttRequest::NextId, token, work);
+    }
+
     /// Reads a page of retained messages. `after` is empty for the first page.
-    pub fn read_retained(&self, filter: Bytes, after: Bytes, token: Token, work: &mut Work) {
-        let request = MqttRequest::ReadRetained { filter, after };
+    pub fn read_retained(
+        &self,
+        filter: Bytes,
+        after: Bytes,
+        live_from: Option<u64>,
+        token: Token,
+        work: &mut Work,
+    ) {
+        let request = MqttRequest::ReadRetained {
+            filter,
+            after,
+            live_from,
+        };
         self.send(self.retained, request, token, work);
     }
 

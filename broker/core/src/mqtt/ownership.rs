@@ -251,6 +251,10 @@ impl MqttSession {
                 self.flushed(token, cx)?;
                 self.take_reconcile_response(token, Ok(None), cx)
             }
+            MqttReply::NextId(id) => {
+                self.record_live_from(id);
+                self.take_reconcile_response(token, Ok(None), cx)
+            }
             MqttReply::Retained { messages, next } => {
                 self.take_retained_page(token, messages, next);
                 Ok(())

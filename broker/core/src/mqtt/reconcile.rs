@@ -174,8 +174,8 @@ impl MqttSession {
                 // A failed operation may still commit.
                 if state.guard.is_some() && state.retries == 0 {
                     self.steps.push(PacketStep::Rebinding(false));
-                    self.submit_steps(cx);
                 }
+                self.submit_steps(cx);
                 return self.respond(state.changes, state.response, cx);
             };
             state.stage = stage;
@@ -233,6 +233,11 @@ impl MqttSession {
                 .collect(),
             Stage::Consume => {
                 state.error = self.consume(state, queue, cx).err();
+                if matches!(state.response, Response::SubAck { .. })
+                    && let Some(token) = self.request_live_from(cx)
+                {
+                    state.awaited.insert(token, None);
+                }
                 Vec::new()
             }
         })

@@ -5,7 +5,7 @@
 //! - live messages wait until the last page is written. The subscription was bound before the first
 //!   page was read, so the client ends with the newest value of every topic;
 //! - a persistent session logs its position together with its deliveries, so its next connection
-//!   sends the remaining topics.
+//!   sends the remaining topics. It skips the values that were published after its SUBACK.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::vec::IntoIter;
@@ -36,6 +36,8 @@ pub(super) struct RetainedReader {
     filters: VecDeque<Box<str>>,
     /// The last topic that was handled for the first filter, or no bytes.
     after: Bytes,
+    /// See [`UnsentRetained::live_from`].
+    live_from: Option<u64>,
     page: Option<Page>,
     awaited: Option<Token>,
 }
@@ -57,11 +59,27 @@ impl MqttSession {
     pub(super) fn request_retained(&mut self, filters: BTreeSet<Box<str>>) {
         if !filters.is_empty() {
             self.cancel_retained(|filter| filters.contains(filter));
-            self.retained
-                .get_or_insert_default()
-                .filters
-                .extend(filters);
+            let reader = self.retained.get_or_insert_default();
+            reader.filters.extend(filters);
+            reader.live_from = None;
         }
+    }
+
+    /// Queries the store's next id, after the new filters of a persistent session are bound.
+    pub(super) fn request_live_from(&mut self, cx: &mut StepContext<'_, '_>) -> Option<Token> {
+        if !self.terms.is_persistent || self.retained.as_ref()?.live_from.is_some() {
+            return None;
+        }
+        let token = self.client.endpoint.token(CHANNEL);
+        self.store().next_retained_id(token, cx.work);
+        Some(token)
+    }
+
+    pub(super) fn record_live_from(&mut self, id: u64) {
+        if let Some(reader) = &mut self.retained {
+            reader.live_from = Some(id);
+        }
+        self.record_unsent_retained();
     }
 
     pub(super) fn record_unsent_retained(&mut self) {
@@ -70,6 +88,7 @@ impl MqttSession {
             self.steps.push(PacketStep::Unsent(UnsentRetained {
                 filters: filters.map(|it| filter_hash(it)).collect(),
                 after: reader.after[..].into(),
+                live_from: reader.live_from,
             }));
         }
     }
@@ -88,6 +107,7 @@ impl MqttSession {
         let known = unsent.filters.iter().filter_map(|it| by_hash.get(it));
         let reader = self.retained.get_or_insert_default();
         reader.resends = resends.into_iter();
+        reader.live_from = unsent.live_from;
         reader.filters = known.map(|it| Box::from(*it)).collect();
         if unsent
             .filters
@@ -239,7 +259,9 @@ impl MqttSession {
         };
         let filter = Bytes::copy_from_slice(filter);
         let token = *reader.awaited.insert(self.client.endpoint.token(CHANNEL));
-        self.store().read_retained(filter, after, token, cx.work);
+        let live_from = reader.live_from.filter(|_| reader.resending.is_none());
+        self.store()
+            .read_retained(filter, after, live_from, token, cx.work);
         true
     }
 }

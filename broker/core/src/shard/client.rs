@@ -172,6 +172,7 @@ impl QueueClient {
             match &input.request {
                 MqttRequest::Connect(it) if it.ticket == 0 => may_own = false,
                 MqttRequest::Describe
+                | MqttRequest::NextId
                 | MqttRequest::Flush { .. }
                 | MqttRequest::ReadRetained { .. } => {}
                 _ => return None,

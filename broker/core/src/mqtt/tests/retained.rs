@@ -178,6 +178,29 @@ fn resumed_session_continues_with_its_unsent_retained_messages() {
 }
 
 #[test]
+fn value_published_after_suback_reaches_a_resumed_session_once() {
+    let mut rig = Rig::new();
+    rig.inject(&["a", "b"].map(|it| retained(it, "old", 1)));
+    rig.options.prefetch = 1;
+    let client = rig.connect(persistent("c"));
+    rig.subscribe(client, "+", 1);
+    rig.expect(client, &["SUBACK [1]", "a=old q1 #61441 retain"]);
+    rig.send(client, Packet::Disconnect(Status::default()));
+    rig.inject(&[retained("c", "new", 0)]);
+    rig.options.prefetch = 10;
+    let client = rig.open(persistent("c"));
+    rig.expect(
+        client,
+        &[
+            "CONNACK present",
+            "a=old q1 #61441 dup retain",
+            "b=old q1 #61442 retain",
+            "c=new",
+        ],
+    );
+}
+
+#[test]
 fn waiting_retained_message_expires_only_if_its_store_agrees() {
     thread_local!(static MILLIS: Cell<u64> = const { Cell::new(0) });
     for (waited, next) in [(3000, "c"), (0, "b")] {

@@ -269,6 +269,7 @@ impl Shard {
             {
                 Some(MqttReply::Ended(EndReason::Lost))
             }
+            MqttRequest::NextId => Some(MqttReply::NextId(store.next)),
             MqttRequest::Describe => {
                 let state = self
                     .mqtt
@@ -364,13 +365,19 @@ impl Shard {
         while examined < STEP_TOPICS
             && let Some(input) = self.leader.mqtt.reads.pop_front()
         {
-            let (Some(queue), MqttRequest::ReadRetained { filter, after }) =
-                (self.open_queue(input.store), &input.request)
+            let (
+                Some(queue),
+                MqttRequest::ReadRetained {
+                    filter,
+                    after,
+                    live_from,
+                },
+            ) = (self.open_queue(input.store), &input.request)
             else {
                 answer(input.owner.session, input.token, Reply::NoQueue, context);
                 continue;
             };
-            let page = Page::find(queue, filter, after);
+            let page = Page::find(queue, filter, after, *live_from);
             examined += page.examined + PAGE_COST;
             match page.read(queue, context) {
                 Some(reply) => reply_to(input.owner, input.token, reply, context),

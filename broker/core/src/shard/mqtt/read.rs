@@ -28,7 +28,12 @@ pub(super) struct Page<'a> {
 }
 
 impl<'a> Page<'a> {
-    pub(super) fn find(queue: &'a Queue, filter: &[u8], after: &[u8]) -> Self {
+    pub(super) fn find(
+        queue: &'a Queue,
+        filter: &[u8],
+        after: &[u8],
+        live_from: Option<u64>,
+    ) -> Self {
         let (mut page, mut bytes) = (Self::default(), 0);
         let prefix = topic::literal_prefix(filter);
         let start = match after < prefix {
@@ -48,6 +53,7 @@ impl<'a> Page<'a> {
             page.examined += 1;
             page.next = Some(name);
             if topic::matches(filter, name)
+                && live_from.is_none_or(|first| id < first)
                 && let Some(message) = queue.messages.get(id)
             {
                 bytes += message.len as usize;

@@ -44,10 +44,14 @@ pub enum MqttRequest {
     Flush {
         publisher: u64,
     },
+    /// Answered by [`MqttReply::NextId`].
+    NextId,
     /// Reads the next retained messages whose topics follow `after`.
     ReadRetained {
         filter: Bytes,
         after: Bytes,
+        /// See [`UnsentRetained::live_from`].
+        live_from: Option<u64>,
     },
     Disconnect {
         publishes_will: bool,
@@ -105,6 +109,8 @@ pub enum MqttReply {
     Done,
     /// The connection does not own the session. Any request can get this reply.
     Ended(EndReason),
+    /// The id of the store's next message.
+    NextId(u64),
     /// A page of retained messages, which may be empty. `next` is the `after` of the next page.
     Retained {
         messages: Vec<Bytes>,

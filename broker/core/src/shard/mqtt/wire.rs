@@ -22,6 +22,7 @@ const FLUSH: u8 = 5;
 const READ_RETAINED: u8 = 6;
 const DISCONNECT: u8 = 7;
 const DESCRIBE: u8 = 8;
+const GET_NEXT_ID: u8 = 9;
 
 const RELEASED: u8 = 1;
 const SENDING: u8 = 2;
@@ -39,6 +40,7 @@ const RETAINED: u8 = 4;
 const TAKEN_OVER: u8 = 5;
 const LOST: u8 = 6;
 const FULL: u8 = 7;
+const NEXT_ID: u8 = 8;
 
 pub(in crate::shard) fn put_input(input: &MqttInput, out: &mut impl BufMut) {
     out.put_u64_le(input.store.0);
@@ -58,6 +60,7 @@ pub(in crate::shard) fn put_input(input: &MqttInput, out: &mut impl BufMut) {
         }
         MqttRequest::Watch => out.put_u8(WATCH),
         MqttRequest::Describe => out.put_u8(DESCRIBE),
+        MqttRequest::NextId => out.put_u8(GET_NEXT_ID),
         MqttRequest::Adopt { queue, client_id } => {
             out.put_u8(ADOPT);
             out.put_u64_le(queue.0);
@@ -72,10 +75,15 @@ pub(in crate::shard) fn put_input(input: &MqttInput, out: &mut impl BufMut) {
             out.put_u8(FLUSH);
             out.put_u64_le(*publisher);
         }
-        MqttRequest::ReadRetained { filter, after } => {
+        MqttRequest::ReadRetained {
+            filter,
+            after,
+            live_from,
+        } => {
             out.put_u8(READ_RETAINED);
             put_bytes(filter, out);
             put_bytes(after, out);
+            out.put_u64_le(live_from.unwrap_or(0));
         }
         MqttRequest::Disconnect {
             publishes_will,
@@ -139,6 +147,7 @@ pub(in crate::shard) fn read_input(
             }),
             WATCH => MqttRequest::Watch,
             DESCRIBE => MqttRequest::Describe,
+            GET_NEXT_ID => MqttRequest::NextId,
             ADOPT => MqttRequest::Adopt {
                 queue: QueueId(reader.u64()?),
                 client_id: keep(bytes(reader)?),
@@ -150,6 +159,7 @@ pub(in crate::shard) fn read_input(
             READ_RETAINED => MqttRequest::ReadRetained {
                 filter: keep(bytes(reader)?),
                 after: keep(bytes(reader)?),
+                live_from: optional_id(reader)?,
             },
             DISCONNECT => MqttRequest::Disconnect {
                 publishes_will: flag(reader)?,
@@ -197,6 +207,10 @@ pub(in crate::shard) fn put_reply(reply: &MqttReply, buffer: &mut SendBuffer) {
             out.put_u8(it.is_rebinding.into());
         }
         MqttReply::Done => out.put_u8(DONE),
+        MqttReply::NextId(id) => {
+            out.put_u8(NEXT_ID);
+            out.put_u64_le(*id);
+        }
         MqttReply::Ended(EndReason::TakenOver) => out.put_u8(TAKEN_OVER),
         MqttReply::Ended(EndReason::Lost) => out.put_u8(LOST),
         MqttReply::Ended(EndReason::Full) => out.put_u8(FULL),
@@ -232,6 +246,7 @@ pub(in crate::shard) fn read_reply(reader: &mut Reader<'_>) -> Result<MqttReply,
             is_rebinding: flag(reader)?,
         }),
         DONE => MqttReply::Done,
+        NEXT_ID => MqttReply::NextId(reader.u64()?),
         TAKEN_OVER => MqttReply::Ended(EndReason::TakenOver),
         LOST => MqttReply::Ended(EndReason::Lost),
         FULL => MqttReply::Ended(EndReason::Full),

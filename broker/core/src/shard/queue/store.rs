@@ -83,6 +83,9 @@ pub struct UnsentRetained {
     pub filters: Vec<u32>,
     /// The last topic that was sent for the first filter, or no bytes. It has at most 255 bytes.
     pub after: Box<[u8]>,
+    /// The retained messages from this id on were published after the filters were bound. They are
+    /// skipped, because they arrive through the session's queue.
+    pub live_from: Option<u64>,
 }
 
 impl UnsentRetained {
@@ -99,6 +102,7 @@ impl UnsentRetained {
         self.filters.iter().for_each(|it| out.put_u32_le(*it));
         out.put_u8(self.after.len() as u8);
         out.put_slice(&self.after);
+        out.put_u64_le(self.live_from.unwrap_or(0));
     }
 
     pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, Malformed> {
@@ -106,7 +110,12 @@ impl UnsentRetained {
         let filters = filters.collect::<Result<Vec<u32>, Malformed>>()?;
         let len = reader.u8()?;
         let after = reader.take(usize::from(len))?.into();
-        Ok(Self { filters, after })
+        let live_from = Some(reader.u64()?).filter(|id| *id != 0);
+        Ok(Self {
+            filters,
+            after,
+            live_from,
+        })
     }
 }
 

@@ -14,7 +14,15 @@ impl Stores {
 
     fn request_page(&mut self, filter: &'static str, after: Bytes) -> Option<MqttReply> {
         let filter = filter.into();
-        self.request(RETAINED, 1, MqttRequest::ReadRetained { filter, after });
+        self.request(
+            RETAINED,
+            1,
+            MqttRequest::ReadRetained {
+                filter,
+                after,
+                live_from: None,
+            },
+        );
         self.reply(1)
     }
 
