@@ -80,6 +80,7 @@ impl<'a> MessageParts<'a> {
 
     /// Splits a message into its parts. Returns `None` if the lengths exceed the bytes.
     #[must_use]
+    #[inline(always)]
     pub fn decode(bytes: &'a [u8]) -> Option<Self> {
         let (head, rest) = bytes.split_first_chunk::<HEAD_BYTES>()?;
         let properties = u32::from_le_bytes([head[4], head[5], head[6], head[7]]) as usize;

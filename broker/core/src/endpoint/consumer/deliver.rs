@@ -280,6 +280,7 @@ pub(crate) fn with_delivery_count(delivered: &Delivered) -> Delivered {
     }
 }
 
+#[inline(always)]
 pub(crate) fn parts(message: &Bytes) -> MessageParts<'_> {
     // The shard decoded the message when it was stored, so this cannot fail.
     MessageParts::decode(message).unwrap_or_default()
