@@ -146,7 +146,7 @@ pub(super) const SECTION: Section = Section {
             .default("4GiB")
             .unit(Unit::Bytes)
             .about(
-                "The maximum size of the retained payloads per vhost. Set the same value on all \
+                "The maximum size of the retained messages per vhost. Set the same value on all \
                  nodes.",
             )
             .sets(|c, v| put(integer(v, 1, 1 << 50), &mut c.mqtt.limits.retained_bytes)),
