@@ -181,7 +181,7 @@ pub fn is_group_exchange(name: &[u8], auto_delete: bool) -> bool {
 }
 
 /// The header that lets a link keep a topic with dots. It has the topic's level key, in which dots
-/// and slashes are swapped. Unlike `CC`, it has no effect if an application copies it.
+/// and slashes are swapped. Unlike `CC`, it adds no route if an application copies it.
 pub const LEVEL_KEY_HEADER: &str = "x-mqtt-level-key";
 
 /// The value of [`LEVEL_KEY_HEADER`], if it belongs to this routing key.

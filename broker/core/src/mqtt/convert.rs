@@ -380,7 +380,7 @@ impl<'a> StoredMessage<'a> {
             }
         }
         let mut key = self.parts.routing_key;
-        if message::hides_bcc(self.parts.properties) {
+        if self.native.is_none() {
             key = level_key(Properties::from_raw(self.parts.properties), key).unwrap_or(key);
         }
         push_topic_name(key, sparkplug, &mut buffers.topic)

@@ -54,6 +54,21 @@ fn dotted_topic_from_a_link_keeps_its_levels() {
     }
 }
 
+/// A migration puts a message straight into its queue, so it adds no `BCC` header.
+#[test]
+fn dotted_topic_keeps_its_levels_without_a_second_routing_key() {
+    let mut rig = Rig::new();
+    let client = rig.subscriber(clean(V5, "c"), "a/#", 0);
+    let headers = FieldTable::new().with(LEVEL_KEY_HEADER, "a.b/c");
+    let properties = Amqp::EMPTY.edit().headers_from(&headers).finish();
+    let link = rig.world.connect();
+    for (key, expected) in [("a.b.c", "a/b.c=x"), ("a.other", "a/other=x")] {
+        let frames = publish_frames(1, "amq.topic", key, Amqp::from_raw(&properties), b"x");
+        rig.world.bytes(link, &frames);
+        rig.expect(client, &[expected]);
+    }
+}
+
 #[test]
 fn export_has_the_members_of_a_shared_subscription() {
     let mut rig = Rig::new();
