@@ -204,12 +204,12 @@ fn describe_clients(facts: &Facts, protocol: &str, count: usize) -> (bool, Strin
 /// The state of MQTT that is not moved. A session continues from its moved queue for QoS 1.
 fn mqtt_state(facts: &Facts) -> Vec<String> {
     let names = queues::movable(&facts.queues).map(|(key, _)| &key.1);
-    let unused = names.filter(|it| it.starts_with("mqtt-subscription-") && it.ends_with("qos0"));
+    let second = names.filter(|it| it.starts_with("mqtt-subscription-") && it.ends_with("qos0"));
     let counts = [
         (
-            unused.count() as u64,
-            "persistent MQTT sessions have subscriptions at QoS 0; their clients must subscribe \
-             again, and do not receive the messages of queues whose names end in qos0",
+            second.count() as u64,
+            "persistent MQTT sessions have a queue whose name ends in qos0; they keep its \
+             subscriptions, but its messages are deleted when the client connects",
         ),
         (
             facts.retained_messages,
