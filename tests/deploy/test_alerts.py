@@ -233,6 +233,14 @@ def test_retired_colour_is_reported_only_if_the_other_colour_has_no_clients(tmp_
     promtool_test(tmp_path, {"WarrenClusterDown": (41, 42, {"warren_ready": "1x9 stale", **green})}, 1)
 
 
+def test_unroutable_amqp_messages_are_reported(tmp_path: Path) -> None:
+    series = {
+        'warren_messages_discarded_total{reason="unroutable"}': TURNS_ON,
+        'rabbitmq_global_messages_unroutable_dropped_total{protocol="amqp091"}': TURNS_ON,
+    }
+    promtool_test(tmp_path, {"WarrenMessagesDiscarded": (9, 10, series)}, 1)
+
+
 def test_queue_alerts_fire_only_for_the_queue_that_departs_from_its_history(tmp_path: Path) -> None:
     promtool_test(tmp_path, QUEUE_CASES, 30)
 
