@@ -89,7 +89,9 @@ impl<T> RowSync<T> {
     pub(super) fn new(incarnation: Incarnation) -> Self {
         Self {
             incarnation,
-            last_feed_id: 0,
+            // An acknowledgement names only its feed. One for an earlier process must not match,
+            // or a lost snapshot would never be sent again.
+            last_feed_id: incarnation.0.wrapping_shl(32),
             peers: BTreeMap::new(),
             mirrors: BTreeMap::new(),
             peer_versions: BTreeMap::new(),
@@ -613,5 +615,28 @@ fn sender_to(node: NodeId, mail: &mut Mail) -> impl FnMut(&PeerMessage) {
 fn emit_local_changes<E, T>(changes: Vec<Change>, outputs: &mut Outputs<E, T>) {
     if !changes.is_empty() {
         outputs.changes.push((ShardId::LOCAL_DEFINITIONS, changes));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn acknowledgement_for_an_earlier_process_is_ignored() {
+        let (node, now, rows) = (NodeId(2), Instant(0), Rows::beginning_at(Version(5)));
+        let [earlier, mut current] = [1, 2].map(|incarnation| {
+            let mut sync = RowSync::<()>::new(Incarnation(incarnation));
+            sync.start_feed(node, &rows, now);
+            sync
+        });
+        let feed = &mut current.peers.get_mut(&node).expect("is a peer").feed;
+        feed.acked(
+            (Incarnation(2), earlier.last_feed_id),
+            (Seq(1), Version(5), false),
+            now,
+            |_| {},
+        );
+        assert_eq!(feed.acked_version(), Version(0));
     }
 }
