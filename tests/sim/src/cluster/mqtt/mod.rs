@@ -283,7 +283,8 @@ impl Run {
             led.sum::<u64>(),
             staying.count() + self.devices[0].view.len(),
         );
-        (messages != expected as u64).then(|| {
+        // The messages of a shard without a leader are not counted.
+        (messages != expected as u64 || self.cluster.leaderless().is_some()).then(|| {
             (
                 "nothing-leaks",
                 format!("{messages} messages instead of {expected}"),
