@@ -259,6 +259,12 @@ pub trait ShardClient<I, E>: Default + Send {
         Vec::new()
     }
 
+    /// Offers an input while very many wait for the leader. Returns true if the input is dropped.
+    /// Its response, if any, is appended to `effects` and then passes through [`Self::receive`].
+    fn shed(&mut self, _input: &I, _effects: &mut Vec<E>) -> bool {
+        false
+    }
+
     /// The response to an input whose leader is permanently gone, if the input expects a response.
     fn refuse(_input: &I) -> Option<E> {
         None

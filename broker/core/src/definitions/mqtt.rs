@@ -17,7 +17,7 @@ pub const MQTT_SINCE: u32 = 4;
 pub const CLIENT_ID_BYTES_MAX: usize = NAME_BYTES_MAX - SESSION_PREFIX.len() - SESSION_SUFFIX.len();
 /// The start of the name that a shared subscription's queue and exchange have.
 pub const SHARED_PREFIX: &[u8] = b"mqtt-share-";
-/// The argument of the durable queues that MQTT connections declare. Their names are not reserved,
+/// The argument of the queues that MQTT connections declare. Their names are not reserved,
 /// so a name does not show that MQTT may limit or delete a queue.
 pub const MARKER: &str = "x-mqtt";
 

@@ -17,6 +17,8 @@ use crate::shard::effect::{Delivered, Effect};
 
 /// The text of [`Event::Close`] when the node stops.
 pub const STOP_TEXT: &str = "broker forced connection closure with reason 'shutdown'";
+/// The part of the reason in [`Event::Blocked`] that stands for a memory alarm.
+pub const LOW_ON_MEMORY: &str = "low on memory";
 
 /// An event for one session. The events of one shard arrive in order. The topology that is passed
 /// with an event is at least as new as the event.

@@ -18,6 +18,7 @@ use crate::definitions::mqtt::session_queue;
 use crate::dispatch::mqtt::{Connect, SessionStore};
 use crate::dispatch::wills;
 use crate::endpoint::context::StepContext;
+use crate::endpoint::event::LOW_ON_MEMORY;
 use crate::ids::Token;
 use crate::operations::Operation;
 use crate::shard::mqtt::{EndReason, MqttReply, Will};
@@ -202,6 +203,13 @@ impl MqttSession {
         will: &PendingWill,
         cx: &mut StepContext<'_, '_>,
     ) -> Result<Will, Failure> {
+        // Otherwise a client that keeps reconnecting would publish without limit during the alarm.
+        let alarm = self.client.endpoint.flow.alarm.as_deref();
+        if alarm.is_some_and(|it| it.contains(LOW_ON_MEMORY)) {
+            let text =
+                "the node is low on memory and accepts no will; retry later or omit the will";
+            return Err(Failure::unavailable(text));
+        }
         let properties = self.check_message(&will.converted, &will.payload, true, cx)?;
         let address = will.converted.address(&self.options);
         let parts = address.parts(&properties, &will.payload);

@@ -117,6 +117,10 @@ impl Reconciliation {
 
     /// Repeats the stages after a lost race, or starts to undo a SUBSCRIBE that has failed.
     fn recover(&mut self, error: Exception, current: &SubscriptionTable) -> Result<(), Failure> {
+        if error.code == ReplyCode::InternalError && self.stage == Stage::DeclareQueue {
+            // The cause is temporary, such as a fence. Clients rarely retry a refused SUBSCRIBE.
+            return Err(Failure::unavailable(error.text));
+        }
         let is_race = error.code == ReplyCode::NotFound && self.stage >= Stage::Bind;
         self.stage = Stage::Record;
         self.retries += 1;
@@ -303,8 +307,9 @@ impl MqttSession {
                 default_kind,
             );
         }
-        // A generated name keeps the queue out of the replicated definitions (decision 0003).
+        // The name is generated, because the previous connection's queue may still exist.
         let arguments = classic(default_kind)
+            .with(MARKER, true)
             .with("x-name-prefix", "mqtt-subscription")
             .with(
                 "x-max-length",

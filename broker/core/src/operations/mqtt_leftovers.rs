@@ -62,6 +62,7 @@ fn offer_to_session(topology: &Topology, queue: &Queue, work: &mut Work) {
     // No connection has this id, so the reply is dropped.
     let (_, requester) = SessionId::all_of(topology.home());
     if let Some(client_id) = client_of(&queue.name)
+        && queue.is_kept()
         && queue.is_declared_by_mqtt()
         && let Some(vhost) = topology.vhost(&queue.vhost)
         && vhost

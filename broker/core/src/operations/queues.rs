@@ -9,6 +9,7 @@ use warren_protocol::ReplyCode;
 use super::removal::Removal;
 use super::{Next, Stage, Step, mqtt, streams};
 use crate::auth::access::{self, Access, Resource};
+use crate::definitions::mqtt::MARKER;
 use crate::definitions::shard_choice::is_client_local;
 use crate::definitions::{
     DeclareQueue, OPTIONS_SINCE, Owner, QueueKind, QueueRow, Store, arguments, changes, equivalence,
@@ -75,7 +76,9 @@ impl Step<'_, '_> {
         // No other node can declare the same name if it is generated, or if this is the only node.
         let home = self.context.home.node;
         let unrivalled = is_nameless || self.context.topology.is_alone(home);
-        let store = Store::of_queue(wanted.exclusive, unrivalled);
+        // A node can route without its peers' local rows, which MQTT does not allow (rule 21).
+        let may_be_local = unrivalled && wanted.arguments.get(MARKER).is_none();
+        let store = Store::of_queue(wanted.exclusive, may_be_local);
         // Other nodes look a generated name up on demand, so the declare does not wait for them.
         let is_found_by_name = is_nameless && store == Store::Local;
         self.create_queue(wanted.name.clone(), store, is_found_by_name, &row)

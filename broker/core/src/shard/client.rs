@@ -171,10 +171,7 @@ impl QueueClient {
             };
             match &input.request {
                 MqttRequest::Connect(it) if it.ticket == 0 => may_own = false,
-                MqttRequest::Describe
-                | MqttRequest::NextId
-                | MqttRequest::Flush { .. }
-                | MqttRequest::ReadRetained { .. } => {}
+                request if request.is_query() => {}
                 _ => return None,
             }
             Some(key.1)
@@ -739,6 +736,17 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
             | Input::Mqtt(_)
             | Input::Stream(_)
             | Input::Claim(_) => None,
+        }
+    }
+
+    fn shed(&mut self, input: &Input, effects: &mut Vec<Effect>) -> bool {
+        match input {
+            Input::Mqtt(request) if self.connecting.shed(request, effects) => {
+                // Only the reply to a remembered request reaches its session.
+                self.remember_request(request.owner.session, request.token, input);
+                true
+            }
+            _ => false,
         }
     }
 

@@ -14,12 +14,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use warren_broker_core::endpoint::event::Event;
+use warren_broker_core::endpoint::event::{Event, LOW_ON_MEMORY};
 use warren_cluster_core::lane::DiskAlarm;
 
 use warren_config::MemoryLimit;
-
-const LOW_ON_MEMORY: &str = "low on memory";
 
 /// The active alarms.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

@@ -36,6 +36,8 @@ const CLAIM_REQUEST_MILLIS: u64 = 500;
 const ANNOUNCE_MILLIS: u64 = 1_000;
 /// While a shard has no leader, requests beyond this many waiting inputs get no response.
 const WAITING_MAX: usize = 1 << 20;
+/// Beyond this many waiting or unacknowledged inputs, the machine's client may shed new ones.
+const BACKLOG_MAX: usize = 1 << 18;
 /// One node's inputs that may wait at a leader that cannot handle them yet. Further inputs are not
 /// acknowledged, so the node keeps them.
 const STALLED_MAX: usize = 1 << 14;
@@ -207,6 +209,10 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         if self.consensus.is_unlogged() {
             self.input(input, resources);
         } else if M::Client::is_of_session(&input) {
+            let backlog = self.client.waiting.len() + self.client.sender.items();
+            if backlog >= BACKLOG_MAX && self.client.sessions.shed(&input, resources.effects) {
+                return;
+            }
             // Only inputs that expect a response are dropped at the limit. The others release
             // messages or consumers, which bounds their number.
             if self.client.waiting.len() < WAITING_MAX || M::Client::refuse(&input).is_none() {

@@ -149,6 +149,11 @@ impl Sender {
         Seq(self.last.0 + 1 - self.unacked.len() as u64)
     }
 
+    /// The number of unacknowledged items.
+    pub(crate) fn items(&self) -> usize {
+        self.unacked.len()
+    }
+
     /// The size of all unacknowledged items.
     pub(crate) fn bytes(&self) -> usize {
         self.unacked_size.bytes

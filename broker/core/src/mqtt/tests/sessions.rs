@@ -167,3 +167,31 @@ fn retained_will_does_not_overtake_the_last_publish() {
     rig.subscribe(watcher, "state", 0);
     rig.expect(watcher, &["SUBACK [0]", "state=offline retain"]);
 }
+
+#[test]
+fn memory_alarm_refuses_only_connections_with_a_will() {
+    let plain = clean(V5, "c");
+    for (alarm, connect, expected) in [
+        ("low on memory", with_will(plain, 0), "CONNACK 0x89"),
+        ("low on memory", plain, "CONNACK"),
+        ("low on disk", with_will(plain, 0), "CONNACK"),
+    ] {
+        let mut rig = Rig::new();
+        let client = rig.accept(V5);
+        rig.world.event(client, Event::Blocked(Some(alarm.into())));
+        rig.send(client, Packet::Connect(connect));
+        assert_eq!(rig.received(client)[0], expected);
+    }
+}
+
+#[test]
+fn subscriptions_of_a_clean_session_need_no_local_definitions() {
+    let mut rig = Rig::new();
+    let local = rig.world.topology.version(Store::Local);
+    let client = rig.subscriber(clean(V5, "c"), "t", 1);
+    assert_eq!(rig.queues_and_bindings(), (1, 1));
+    assert_eq!(rig.world.topology.version(Store::Local), local);
+    rig.world.disconnect(client);
+    rig.world.wait_ms(0);
+    assert_eq!(rig.queues_and_bindings(), (0, 0));
+}

@@ -135,9 +135,8 @@ impl Shard {
     fn handle_forwarding_input(&mut self, input: &Input, context: &mut Context<'_, Effect>) {
         let (forwarding, mut source) = self.forwarding();
         forwarding.handle(input, &mut source, context);
-        // Batch numbers are unique, so only dead-lettering, a replay or an MQTT read knows it.
+        // Batch numbers are unique, so only dead-lettering or a replay knows it.
         if let Input::Forwarded { batch, stored } = *input {
-            self.leader.mqtt.end_fetch(batch, stored, context.now.mono);
             self.leader
                 .replays
                 .end_batch(batch, stored, &mut self.counters.totals);

@@ -8,26 +8,52 @@
 
 use std::collections::BTreeSet;
 
-use super::{MqttInput, MqttReply, MqttRequest, Owner};
-use crate::shard::effect::Reply;
+use super::{EndReason, MqttInput, MqttReply, MqttRequest, Owner};
+use crate::shard::effect::{Effect, Reply};
 use crate::shard::input::Input;
 
 /// The connections that have neither their session nor ended.
 #[derive(Debug, Default)]
-pub(in crate::shard) struct Connecting(BTreeSet<Owner>);
+pub(in crate::shard) struct Connecting {
+    pending: BTreeSet<Owner>,
+    /// The connections whose first request was shed, so that no leader knows them.
+    refused: BTreeSet<Owner>,
+}
 
 impl Connecting {
     /// Records a request that is about to be sent.
     pub(in crate::shard) fn send(&mut self, input: &mut MqttInput) {
         match &input.request {
-            MqttRequest::Connect(it) if it.ticket == 0 => _ = self.0.insert(input.owner),
+            MqttRequest::Connect(it) if it.ticket == 0 => _ = self.pending.insert(input.owner),
             // The leader answers this watch with the connection's end.
-            MqttRequest::Connect(_) if !self.0.contains(&input.owner) => {
+            MqttRequest::Connect(_) if !self.pending.contains(&input.owner) => {
                 input.request = MqttRequest::Watch;
             }
-            MqttRequest::Disconnect { .. } => _ = self.0.remove(&input.owner),
+            MqttRequest::Disconnect { .. } => {
+                self.pending.remove(&input.owner);
+                self.refused.remove(&input.owner);
+            }
             _ => {}
         }
+    }
+
+    /// Refuses a request of the kinds that reconnecting clients would add without limit while the
+    /// shard has no leader. The reply closes the connection. Returns false for other requests.
+    pub(in crate::shard) fn shed(&mut self, input: &MqttInput, effects: &mut Vec<Effect>) -> bool {
+        match &input.request {
+            MqttRequest::Connect(it) if it.ticket == 0 => _ = self.refused.insert(input.owner),
+            MqttRequest::Disconnect { .. } if self.refused.contains(&input.owner) => {
+                self.refused.remove(&input.owner);
+            }
+            request if request.is_query() => {}
+            _ => return false,
+        }
+        effects.push(Effect::Reply {
+            requester: input.owner.session,
+            token: input.token,
+            reply: Reply::Mqtt(Box::new(MqttReply::Ended(EndReason::Lost))),
+        });
+        true
     }
 
     /// Appends the request that follows a reply. Returns whether the session gets the reply.
@@ -46,7 +72,7 @@ impl Connecting {
                 false
             }
             (MqttRequest::Connect(_), MqttReply::Connected(_)) => {
-                self.0.remove(&input.owner);
+                self.pending.remove(&input.owner);
                 input.request = MqttRequest::Watch;
                 true
             }

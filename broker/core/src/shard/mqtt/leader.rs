@@ -13,7 +13,6 @@ use warren_cluster_core::broken;
 use warren_cluster_core::ids::{Instant, NodeId, Now};
 use warren_cluster_core::machine::Context;
 
-use super::fetches::Fetches;
 use super::read::Page;
 use super::{
     ConnectRequest, EndReason, MqttIndex, MqttInput, MqttReply, MqttRequest, Owner, Publisher,
@@ -66,7 +65,6 @@ pub(in crate::shard) struct MqttLeader {
     flushes: BTreeMap<Publisher, Vec<(u64, MqttInput)>>,
     /// The publishers whose flushes may be complete.
     progressed: BTreeSet<Publisher>,
-    fetches: Fetches,
     reads: VecDeque<MqttInput>,
     /// The reads that wait for the disk.
     suspended: Vec<MqttInput>,
@@ -94,7 +92,6 @@ impl MqttLeader {
     pub(in crate::shard) fn push(&mut self, input: MqttInput) {
         self.is_used = true;
         match &input.request {
-            MqttRequest::ReadRetained { after, .. } if after.is_empty() => self.fetches.push(input),
             MqttRequest::ReadRetained { .. } => self.reads.push_back(input),
             _ => self.requests.push_back(input),
         }
@@ -103,11 +100,6 @@ impl MqttLeader {
     #[inline]
     pub(in crate::shard) fn deadline(&self) -> Option<Instant> {
         self.wake
-    }
-
-    /// Continues the reads that have waited for the local rows of their node.
-    pub(in crate::shard) fn end_fetch(&mut self, batch: u32, succeeded: bool, now: Instant) {
-        self.reads.extend(self.fetches.end(batch, succeeded, now));
     }
 
     /// Continues the reads of a store whose bodies are now in memory.
@@ -121,7 +113,6 @@ impl MqttLeader {
     pub(in crate::shard) fn forget_node(&mut self, node: NodeId, now: Now) {
         let stays = |it: &MqttInput| it.owner.session.node() != node;
         self.requests.retain(stays);
-        self.fetches.forget_node(node);
         self.reads.retain(stays);
         self.suspended.retain(stays);
         self.flushes.retain(|_, flushes| {
@@ -195,8 +186,7 @@ impl MqttLeader {
         }
         let expiry = index.deadlines.first().filter(|_| self.expiring == 0);
         self.wake = if self.requests.is_empty() && self.reads.is_empty() {
-            let own = earlier(self.unwatched.first(), self.fetches.deadline());
-            earlier(own, expiry.map(|it| wake_for(it.0, now)))
+            earlier(self.unwatched.first(), expiry.map(|it| wake_for(it.0, now)))
         } else if context.proposals.len() >= PROPOSED_BYTES {
             Some(now.mono.plus_millis(AGAIN_MILLIS))
         } else {
@@ -241,8 +231,6 @@ impl Shard {
                 self.check_flush((publisher, end), input, context);
             }
         }
-        let from = (self.options.shard, &mut self.batch_numbers);
-        self.leader.mqtt.fetches.start(from, context);
         self.read_retained(context);
         self.leader.mqtt.run_timers(&self.mqtt, context);
     }

@@ -7,12 +7,11 @@
 //!
 //! - Interface: `request`, with its encodings in `wire` and `command`.
 //! - Replicated state: `sessions` and `retained` change it, and `index` finds it.
-//! - Leader-only state: `leader`, and `fetches` and `read` for retained messages.
+//! - Leader-only state: `leader`, and `read` for retained messages.
 //! - `client` is the part that runs on a connection's node.
 
 pub(super) mod client;
 mod command;
-mod fetches;
 mod index;
 mod leader;
 mod read;

@@ -60,6 +60,16 @@ pub enum MqttRequest {
     },
 }
 
+impl MqttRequest {
+    /// Whether the request changes nothing, so that it can be dropped safely.
+    pub(in crate::shard) fn is_query(&self) -> bool {
+        matches!(
+            self,
+            Self::Describe | Self::NextId | Self::Flush { .. } | Self::ReadRetained { .. }
+        )
+    }
+}
+
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ConnectRequest {
     /// The number from [`MqttReply::Ticket`]. With 0, the request only asks for a ticket.

@@ -33,8 +33,6 @@ struct Stores {
     rig: Rig,
     client: QueueClient,
     tokens: u64,
-    /// Whether the leader can fetch the node's local rows.
-    sends_rows: bool,
     /// The replies that have reached connections, by the connection's number.
     replies: Vec<(u64, MqttReply)>,
     unrouted: Vec<DeadMessage>,
@@ -91,7 +89,6 @@ impl Stores {
             rig: Rig::new(true),
             client: QueueClient::default(),
             tokens: 0,
-            sends_rows: true,
             replies: Vec::new(),
             unrouted: Vec::new(),
             others: Vec::new(),
@@ -159,10 +156,6 @@ impl Stores {
                         .push((requester.0 - owner(0).session.0, *reply));
                 }
                 Effect::RouteRequest(dead) => self.unrouted.push(dead),
-                Effect::CatchUp { batch, .. } => {
-                    let stored = self.sends_rows;
-                    self.rig.input(Input::Forwarded { batch, stored });
-                }
                 other => self.others.push(other),
             }
         }

@@ -225,19 +225,3 @@ fn store_waits_in_order_for_a_full_queue_and_then_exceeds_its_limit() {
     let rest = stores.published();
     assert!(rest.len() > 1 && rest.is_sorted() && rest.ends_with(&["199".to_owned()]));
 }
-
-#[test]
-fn read_waits_until_the_leader_has_the_bindings_of_its_node() {
-    let mut stores = Stores::new();
-    stores.sends_rows = false;
-    assert_eq!(stores.request_page("#", Bytes::new()), None);
-    stores.retain("a", "routed without the binding");
-    stores.published();
-    stores.sends_rows = true;
-    assert!(stores.rig.pass(100));
-    let (messages, next) = (vec![message("a", "routed without the binding")], None);
-    assert_eq!(
-        stores.reply(1),
-        Some(MqttReply::Retained { messages, next })
-    );
-}

@@ -425,3 +425,33 @@ fn connection_that_ends_without_a_leader_leaves_no_request_behind() {
     );
     assert!(!stores.client.has_holders());
 }
+
+#[test]
+fn full_backlog_refuses_queries_and_new_connections_but_keeps_the_disconnect_of_an_owner() {
+    let mut stores = Stores::new();
+    let read = MqttRequest::ReadRetained {
+        filter: Bytes::from_static(b"#"),
+        after: Bytes::new(),
+        live_from: None,
+    };
+    let disconnect = || MqttRequest::Disconnect {
+        publishes_will: true,
+        record: Bytes::new(),
+    };
+    for (connection, request, is_shed) in [
+        (1, read, true),
+        (1, disconnect(), false),
+        (2, MqttRequest::Connect(resume(Some(0))), true),
+        (2, disconnect(), true),
+    ] {
+        let input = Input::Mqtt(Box::new(MqttInput {
+            store: SESSIONS,
+            owner: owner(connection),
+            token: Token(1),
+            request,
+        }));
+        assert_eq!(stores.client.shed(&input, &mut stores.rig.effects), is_shed);
+        assert_eq!(stores.reply(connection) == LOST, is_shed);
+        assert!(!stores.client.has_holders());
+    }
+}
