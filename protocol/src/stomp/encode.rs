@@ -38,7 +38,7 @@ impl<'a> HeadWriter<'a> {
         self
     }
 
-    pub fn number(&mut self, number: impl Copy + Copy + Display + Into<i128>) -> &mut Self {
+    pub fn number(&mut self, number: impl Copy + Display + Into<i128>) -> &mut Self {
         // Writing to a growing buffer cannot fail.
         let _ = write!(self.out, "{number}");
         self
