@@ -75,6 +75,9 @@ pub(crate) fn any_node_shows_the_queues_and_clients_of_all(
     runtime: &Runtime,
 ) -> Result<()> {
     let mut trio = Trio::start(context, "statistics")?;
+    // Samples add up the recorded periods, so they would lack traffic from before the first one.
+    let recording = json!({ "/churn_rates/channel_closed_details/samples/1/sample": 0 });
+    shows(trio.node(2), HISTORY, &recording)?;
     let (publisher, consumer, _deliveries) = runtime.block_on(work(&trio))?;
     let other = trio.node(2);
     let expected = json!({
