@@ -7,6 +7,7 @@
 mod container;
 mod error;
 mod keys;
+pub mod ldap_query;
 mod link_files;
 mod load;
 #[doc(hidden)]
@@ -15,6 +16,7 @@ pub mod rabbitmq;
 mod redacted;
 pub mod secret_files;
 mod sections;
+mod terms;
 #[cfg(test)]
 mod tests;
 pub mod text;
@@ -34,12 +36,14 @@ pub use self::keys::edit_distance;
 pub use self::load::environment;
 pub use self::sections::listeners::OptionalListener;
 pub use self::sections::storage::MemoryLimit;
-pub use self::sections::{amqp_client, formation, limits, logging, otlp, protocols, s3, tls};
+pub use self::sections::{amqp_client, auth, formation, limits, logging, otlp, protocols, s3, tls};
 use self::sections::{
     audit, backup, cluster, connections, management, mqtt, node, stomp, storage, users,
 };
 use self::tls::{CertificateLogin, ListenerTls};
 pub use self::values::{LogFormat, TimeOfDay, log_level};
+
+const UNSET_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
 /// A node's effective settings. Sizes are in bytes and times in milliseconds, unless the field's
 /// name has another unit. The rows in `sections/` describe each setting.
@@ -88,6 +92,7 @@ pub struct Config {
     pub proxy_protocol: bool,
     pub mechanisms: Vec<Mechanism>,
     pub certificate_login: CertificateLogin,
+    pub auth: auth::Auth,
 
     pub protocols: protocols::Protocols,
     /// See [`Config::anonymous_login`].
@@ -159,17 +164,16 @@ impl Default for Config {
 impl Config {
     /// The values before the rows' defaults are applied.
     fn empty() -> Self {
-        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         Self {
             node_name: format!("warren@{}", hostname()),
             data_dir: PathBuf::new(),
             pid_file: None,
-            interface: address.ip(),
+            interface: UNSET_ADDRESS.ip(),
             amqp: Vec::new(),
-            http: address,
-            metrics: address,
+            http: UNSET_ADDRESS,
+            metrics: UNSET_ADDRESS,
             prometheus: Default::default(),
-            cluster: address,
+            cluster: UNSET_ADDRESS,
             advertise: None,
             zone: String::new(),
             kubernetes: Default::default(),
@@ -192,6 +196,7 @@ impl Config {
             proxy_protocol: false,
             mechanisms: Vec::new(),
             certificate_login: Default::default(),
+            auth: Default::default(),
             protocols: Default::default(),
             anonymous: Default::default(),
             mqtt: Default::default(),
@@ -240,6 +245,20 @@ impl Config {
     pub fn io_threads(&self, cores: usize) -> usize {
         let default = cores.saturating_sub(1);
         self.io_threads.unwrap_or(default).max(1)
+    }
+
+    /// The maximum size of an AMQP frame during the login. Tokens need more than passwords.
+    pub fn initial_frame_max(&self) -> u32 {
+        let default = if self.auth.uses(auth::Backend::OAuth2) {
+            64 << 10
+        } else {
+            0
+        };
+        let bytes = self.connections.initial_frame_max.unwrap_or(default);
+        bytes.clamp(
+            warren_protocol::limits::FRAME_MAX_BYTES_BEFORE_TUNE,
+            1 << 20,
+        )
     }
 
     pub fn has_join_token(&self) -> bool {

@@ -8,7 +8,7 @@ use warren_protocol::methods::{
 use warren_protocol::{Method, ShortStr, ShortString, Table};
 
 use super::proplist::{Proplist, parsed};
-use super::terms::Term;
+use crate::terms::Term;
 
 /// Reads the key `declarations` of one end of a shovel.
 pub(super) fn take(end: &mut Proplist<'_>) -> Result<Vec<Declaration>, String> {

@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use super::terms::{self, Term};
-use super::{Error, Setting, is_list, static_shovels};
+use super::{Error, Setting, auth_terms, is_list, static_shovels};
+use crate::terms::{self, Term};
 
 const TIMESTAMP: &str = "message_interceptors.incoming.set_header_timestamp.overwrite";
 const ROUTING_NODE: &str = "message_interceptors.incoming.set_header_routing_node.overwrite";
@@ -172,7 +172,10 @@ fn below(key: &str, name: &str) -> String {
     } else {
         format!("{key}.{name}")
     };
-    let renamed = NAMES.iter().find(|(old, _)| *old == path);
+    let renamed = NAMES
+        .iter()
+        .chain(auth_terms::NAMES)
+        .find(|(old, _)| *old == path);
     renamed.map_or(path, |(_, name)| (*name).to_owned())
 }
 
@@ -200,6 +203,9 @@ fn flatten(key: &str, term: &Term, place: &str, out: &mut Vec<Setting>) {
             term: Some(term.clone()),
             ..setting(key, "")
         });
+    }
+    if let Some(pairs) = auth_terms::translate(key, term) {
+        return out.extend(pairs.iter().map(|(key, value)| setting(key, value)));
     }
     if let Some(value) = scalar(term) {
         return out.push(setting(key, &value));

@@ -5,9 +5,9 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
 
-use super::terms::Term;
 use super::tests::{applied, of_conf};
 use super::*;
+use crate::terms::Term;
 
 /// Text made mostly of these tokens, which are separated by `|`.
 fn text_of(tokens: &'static str, max: usize) -> impl Strategy<Value = String> {

@@ -8,6 +8,7 @@
 //! - No error repeats a secret.
 
 mod aliases;
+mod auth_terms;
 mod conf;
 mod declarations;
 pub mod enabled_plugins;
@@ -21,7 +22,6 @@ pub mod payload;
 pub mod plugins;
 mod proplist;
 mod static_shovels;
-mod terms;
 #[cfg(test)]
 mod tests;
 mod unsupported_keys;
@@ -32,7 +32,8 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 use self::unsupported_keys::{HTTP_TLS, Verdict};
-use super::{Config, Error, keys, secret_files, text};
+use super::{Config, Error, keys, secret_files, terms, text};
+use crate::auth::Backend;
 use crate::protocols::OptionalProtocol;
 
 pub type Environment = BTreeMap<String, String>;
@@ -196,12 +197,16 @@ fn apply(config: &mut Config, mut settings: Vec<Setting>) -> Result<(), Error> {
     Ok(())
 }
 
-/// Keeps an error in a key of MQTT or STOMP until it is known whether that protocol is enabled.
+/// Keeps an error in the key of a protocol or a backend until it is known whether that is enabled.
 /// Released versions ignored these keys, and must be replaceable without a change to the file.
 fn defer(config: &mut Config, error: &Error) -> bool {
     let (Error::Value { key, .. } | Error::Unknown { key, .. }) = error else {
         return false;
     };
+    if let Some(backend) = Backend::of_key(key) {
+        config.auth.errors.push((backend, error.to_string()));
+        return true;
+    }
     let protocol = OptionalProtocol::of_key(key);
     let deferred = protocol.map(|it| (it, error.to_string()));
     config.protocols.errors.extend(deferred);

@@ -13,7 +13,11 @@ const ROUTING_NODE: &str = "rabbitmq_routing_node_stamp";
 pub const INTERCEPTORS: [&str; 2] = [TIMESTAMP, ROUTING_NODE];
 
 /// The plugins whose features Warren has, in whole or in part.
-pub const BUILT_IN: [&str; 22] = [
+pub const BUILT_IN: [&str; 26] = [
+    "rabbitmq_auth_backend_cache",
+    "rabbitmq_auth_backend_http",
+    "rabbitmq_auth_backend_ldap",
+    "rabbitmq_auth_backend_oauth2",
     "rabbitmq_auth_mechanism_ssl",
     "rabbitmq_consistent_hash_exchange",
     "rabbitmq_delayed_message_exchange",

@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use warren_protocol::{FieldTable, FieldValue, ShortString};
 
-use super::terms::Term;
+use crate::terms::Term;
 
 /// The properties that have not been read yet. A bare atom has no value, and means `true`.
 pub(super) struct Proplist<'a>(Vec<(&'a str, Option<&'a Term>)>);

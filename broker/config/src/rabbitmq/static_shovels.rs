@@ -10,7 +10,7 @@ use warren_protocol::{FieldTable, FieldValue, ShortString};
 
 use super::declarations;
 use super::proplist::{self, Proplist, parsed};
-use super::terms::Term;
+use crate::terms::Term;
 
 /// The key whose value is the list of shovels.
 pub(super) const KEY: &str = "rabbitmq_shovel.shovels";

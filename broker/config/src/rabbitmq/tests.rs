@@ -1,5 +1,6 @@
 //! Tests the parsing of RabbitMQ's configuration formats.
 
+mod auth;
 mod files;
 mod links;
 mod protocols;
@@ -82,8 +83,8 @@ fn invalid_or_unsafe_setting_is_refused_with_its_line() {
         ("ssl_options.key.RSAPrivateKey = hunter2", "keyfile"),
         ("hartbeat = 1", "did you mean 'heartbeat'"),
         ("management.ssl.verfy = verify_peer", "did you mean"),
-        ("auth_backends.1 = ldap", "its own users"),
-        ("ssl_options.crl_check = peer", "its own users"),
+        ("auth_backends.1 = amqp", "not one of internal"),
+        ("ssl_options.crl_check = peer", "no such check"),
         (
             "management.restrictions.operator_policy_changes.disabled = true",
             "tags",
@@ -115,7 +116,7 @@ fn last_line_applies_if_a_key_has_both_its_current_and_its_former_name() {
 
 #[test]
 fn one_error_lists_all_refused_keys() {
-    let text = "hartbeat = 1\nheartbeat = 1\nauth_backends.1 = ldap\nchannel_max = many";
+    let text = "hartbeat = 1\nheartbeat = 1\nauth_backends.1 = amqp\nchannel_max = many";
     let error = of_conf(text).expect_err("is refused");
     let places = Vec::from_iter(error.lines().filter_map(|it| it.split(':').next()));
     assert_eq!(places, ["it, line 1", "it, line 3", "it, line 4"]);

@@ -16,11 +16,8 @@ pub(super) enum Verdict {
 
 /// Key patterns, with the values that describe what Warren does anyway.
 const SATISFIED: &[(&str, &str)] = &[
-    ("auth_backends", "internal rabbit_auth_backend_internal"),
-    (
-        "http_dispatch.auth_backends",
-        "internal rabbit_auth_backend_internal",
-    ),
+    ("auth_ldap.anon_auth", "false"),
+    ("auth_ldap.log$", "false"),
     (
         "credential_validator.validation_backend",
         "rabbit_credential_validator_accept_everything",
@@ -36,7 +33,6 @@ const SATISFIED: &[(&str, &str)] = &[
     ("log.exchange$", "false"),
     ("log.syslog$", "false"),
     ("management.listener.ssl$", "true false"),
-    ("management.disable_basic_auth", "false"),
     ("management.restrictions", "false"),
     ("prevent_startup_if_node_was_reset", "false"),
     ("prometheus.authentication.enabled", "false"),
@@ -54,10 +50,14 @@ const SATISFIED: &[(&str, &str)] = &[
 /// Key patterns, separated by spaces. The first match applies.
 pub(super) const TABLE: &[(Verdict, &str)] = &[
     (
-        Verdict::Refused("Warren checks only its own users, by password or certificate"),
-        "auth_backends http_dispatch.auth_backends credential_validator \
-         management.disable_basic_auth prometheus.authentication ssl_options.crl \
-         ssl_options.psk trust_store",
+        Verdict::Refused("Warren has no such check of passwords or certificates"),
+        "credential_validator prometheus.authentication ssl_options.crl ssl_options.psk \
+         trust_store",
+    ),
+    (
+        Verdict::Inactive("Warren's authentication backends have no such option"),
+        "auth_cache.cache_module auth_http.authorization_failure_disclosure \
+         auth_http.connection_timeout auth_ldap.anon_auth auth_ldap.log",
     ),
     (
         Verdict::Refused("put certificates and keys into the files that certfile and keyfile name"),
@@ -112,8 +112,7 @@ pub(super) const TABLE: &[(Verdict, &str)] = &[
     ),
     (
         Verdict::Inactive("Warren does not have the plugin or feature that uses it"),
-        "auth_oauth2 auth_ldap auth_http auth_cache management.oauth management.uaa aws. \
-         amqp10_client credentials_obfuscation \
+        "management.uaa aws. amqp10_client credentials_obfuscation \
          runtime_parameters tracing. log.syslog. syslog. ssl_options.dh rabbitmq_ \
          message_interceptors kernel.shell_history",
     ),
@@ -139,7 +138,7 @@ pub(super) const TABLE: &[(Verdict, &str)] = &[
          cluster_keepalive cluster_partition_handling cluster_tags credit_flow \
          dead_letter_worker default_worker_pool_size definitions. delegate_count \
          deprecated_features disk_monitor distribution erlang. fhc_ forced_feature_flags \
-         halt_on_upgrade hipe_ initial_frame_max kernel khepri lazy_queue memory_monitor \
+         halt_on_upgrade hipe_ kernel khepri lazy_queue memory_monitor \
          message_store metadata_store mirroring mnesia msg_store net_ticktime node_tags \
          num_acceptors num_ssl_acceptors num_tcp_acceptors os_mon. permit_deprecated product \
          queue_explicit_gc queue_index quorum_ ra. \

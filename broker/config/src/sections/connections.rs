@@ -11,6 +11,7 @@ use crate::values::{boolean, integer, integer_or_infinity, one_of};
 pub struct Connections {
     pub heartbeat_secs: u16,
     pub frame_max: u32,
+    pub(crate) initial_frame_max: Option<u32>,
     pub channel_max: u16,
     /// In milliseconds.
     pub handshake_timeout: u64,
@@ -68,6 +69,16 @@ pub(super) const SECTION: Section = Section {
             .sets(|c, v| {
                 let bytes = integer(v, 4096, (1 << 31) - 1);
                 put(bytes, &mut c.connections.frame_max)
+            }),
+        key("initial_frame_max")
+            .unit(Unit::Bytes)
+            .about(
+                "The maximum AMQP frame size during the login. Values from 8 KiB to 1 MiB apply. \
+                 Default: 8 KiB, or 64 KiB with OAuth 2.",
+            )
+            .sets(|c, v| {
+                let bytes = integer(v, 0, u32::MAX.into());
+                put(bytes.map(Some), &mut c.connections.initial_frame_max)
             }),
         key("max_message_size")
             .default("16MiB")

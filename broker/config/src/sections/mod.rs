@@ -9,6 +9,7 @@
 
 pub mod amqp_client;
 pub(crate) mod audit;
+pub mod auth;
 pub(crate) mod backup;
 pub(crate) mod cluster;
 pub(crate) mod connections;
@@ -43,6 +44,11 @@ pub(crate) const SECTIONS: &[Section] = &[
     formation::SECTION,
     cluster::SECTION,
     users::SECTION,
+    auth::SECTION,
+    auth::oauth2::SECTION,
+    auth::console::SECTION,
+    auth::ldap::SECTION,
+    auth::http::SECTION,
     connections::SECTION,
     protocols::SECTION,
     mqtt::SECTION,

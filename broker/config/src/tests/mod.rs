@@ -110,10 +110,10 @@ fn unknown_keys_are_refused_by_name() {
         error,
         "test.toml: unknown key 'hartbeat' (did you mean 'heartbeat'?)"
     );
-    let error = from_toml("auth_backends.1 = 'ldap'")
+    let error = from_toml("trust_store.directory = 'a'")
         .expect_err("not built")
         .to_string();
-    assert!(error.contains("'auth_backends.1'"), "{error}");
+    assert!(error.contains("'trust_store.directory'"), "{error}");
     assert!(error.contains("not supported yet"), "{error}");
 }
 

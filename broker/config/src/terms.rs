@@ -1,11 +1,13 @@
 //! The syntax of Erlang terms, as used in `advanced.config`, `enabled_plugins` and VM flags.
 
-use super::Error;
+use std::fmt;
+
+use crate::Error;
 
 const DEPTH_MAX: usize = 32;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Term {
+pub(crate) enum Term {
     /// An atom, a number, a string or a binary.
     Text(String),
     /// A list, or a map as a list of pairs.
@@ -14,21 +16,21 @@ pub(super) enum Term {
 }
 
 impl Term {
-    pub(super) fn text(&self) -> Option<&str> {
+    pub(crate) fn text(&self) -> Option<&str> {
         match self {
             Self::Text(text) => Some(text),
             _ => None,
         }
     }
 
-    pub(super) fn list(&self) -> Option<&[Self]> {
+    pub(crate) fn list(&self) -> Option<&[Self]> {
         match self {
             Self::List(items) => Some(items),
             _ => None,
         }
     }
 
-    pub(super) fn tuple(&self) -> Option<&[Self]> {
+    pub(crate) fn tuple(&self) -> Option<&[Self]> {
         match self {
             Self::Tuple(parts) => Some(parts),
             _ => None,
@@ -36,7 +38,7 @@ impl Term {
     }
 
     /// The parts of `{Key, Value}`.
-    pub(super) fn pair(&self) -> Option<(&str, &Self)> {
+    pub(crate) fn pair(&self) -> Option<(&str, &Self)> {
         match self.tuple()? {
             [Self::Text(key), value] => Some((key, value)),
             _ => None,
@@ -44,8 +46,36 @@ impl Term {
     }
 }
 
+/// Writes the term in a form that [`single`] reads.
+impl fmt::Display for Term {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let joined = |items: &[Self]| Vec::from_iter(items.iter().map(Self::to_string)).join(", ");
+        let is_atom = |text: &str| {
+            !["", "fun"].contains(&text)
+                && text.bytes().all(|it| it.is_ascii_lowercase() || it == b'_')
+        };
+        match self {
+            Self::Text(text) if is_atom(text) => f.write_str(text),
+            Self::Text(text) => write!(f, "\"{}\"", text.replace('\\', r"\\").replace('"', "\\\"")),
+            Self::List(items) => write!(f, "[{}]", joined(items)),
+            Self::Tuple(items) => write!(f, "{{{}}}", joined(items)),
+        }
+    }
+}
+
+/// Parses one term, with an optional full stop.
+pub(crate) fn single(text: &str) -> Option<Term> {
+    let mut reader = Reader {
+        rest: text,
+        has_comments: true,
+    };
+    let term = reader.term(DEPTH_MAX)?;
+    reader.take(".");
+    reader.is_at_end().then_some(term)
+}
+
 /// Parses a file that consists of one list.
-pub(super) fn file(text: &str, place: &str) -> Result<Vec<Term>, Error> {
+pub(crate) fn file(text: &str, place: &str) -> Result<Vec<Term>, Error> {
     let mut reader = Reader {
         rest: text,
         has_comments: true,
@@ -64,7 +94,7 @@ pub(super) fn file(text: &str, place: &str) -> Result<Vec<Term>, Error> {
 }
 
 /// Parses the first term of a command line, and returns it with the remaining text.
-pub(super) fn argument(text: &str) -> Option<(Term, &str)> {
+pub(crate) fn argument(text: &str) -> Option<(Term, &str)> {
     let mut reader = Reader {
         rest: text,
         has_comments: false,

@@ -1,0 +1,77 @@
+//! The keys of the HTTP backend.
+
+use std::time::Duration;
+
+use warren_broker_core::definitions::links::TlsFiles;
+
+use super::{timeout, url};
+use crate::keys::{Section, key, put, put_some};
+use crate::units::Unit;
+use crate::values::{boolean, one_of};
+
+/// `auth_http.*`.
+#[derive(Clone, PartialEq, Default)]
+pub struct Http {
+    pub user_url: Option<String>,
+    pub vhost_url: Option<String>,
+    pub resource_url: Option<String>,
+    pub topic_url: Option<String>,
+    pub uses_get: bool,
+    pub allows_password_in_url: bool,
+    pub timeout: Duration,
+    pub tls: TlsFiles,
+}
+
+pub(crate) const SECTION: Section = Section {
+    title: Some("HTTP backend"),
+    keys: &[
+        key("auth_http.user_path")
+            .about("The URL that [checks logins](../operate/http-backend.md).")
+            .sets(|c, v| put_some(url(v), &mut c.auth.http.user_url)),
+        key("auth_http.vhost_path")
+            .about("The URL that decides access to vhosts.")
+            .sets(|c, v| put_some(url(v), &mut c.auth.http.vhost_url)),
+        key("auth_http.resource_path")
+            .about("The URL that decides access to queues and exchanges.")
+            .sets(|c, v| put_some(url(v), &mut c.auth.http.resource_url)),
+        key("auth_http.topic_path")
+            .about("The URL that decides access to topics. Without it, all topics are denied.")
+            .sets(|c, v| put_some(url(v), &mut c.auth.http.topic_url)),
+        key("auth_http.http_method")
+            .default("post")
+            .about("`post` or `get`. A request with a password uses POST in both cases.")
+            .sets(|c, v| {
+                put(
+                    one_of(v, &[("post", false), ("get", true)]),
+                    &mut c.auth.http.uses_get,
+                )
+            }),
+        key("warren.auth_http.allow_password_in_url")
+            .default("false")
+            .about("With `get`, also send logins as GET requests, as RabbitMQ does.")
+            .sets(|c, v| put(boolean(v), &mut c.auth.http.allows_password_in_url)),
+        key("auth_http.request_timeout")
+            .default("5s")
+            .unit(Unit::Milliseconds)
+            .about("The time limit of a request, including its connection. At most 20 s apply.")
+            .sets(|c, v| put(timeout(v), &mut c.auth.http.timeout)),
+        tls_row!("auth_http.ssl_options", http.tls),
+    ],
+};
+
+impl Http {
+    pub(super) fn check(&self, decides_permissions: bool) -> Result<Option<String>, String> {
+        for (name, url, is_needed) in [
+            ("user", &self.user_url, true),
+            ("vhost", &self.vhost_url, decides_permissions),
+            ("resource", &self.resource_url, decides_permissions),
+        ] {
+            if is_needed && url.is_none() {
+                return Err(format!("the http backend needs auth_http.{name}_path"));
+            }
+        }
+        let note = "auth_http.http_method is get, but logins use POST to keep passwords out of \
+                    URLs; if the service refuses that, set warren.auth_http.allow_password_in_url";
+        Ok((self.uses_get && !self.allows_password_in_url).then(|| note.to_owned()))
+    }
+}
