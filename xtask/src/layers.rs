@@ -134,9 +134,21 @@ const LAYERS: &[Layer] = &[
         banned: NOT_IN_THE_BROKER,
     },
     Layer {
+        package: "warren-backends",
+        directory: "broker/backends",
+        ours: &[
+            "warren-broker-core",
+            "warren-config",
+            "warren-outbound",
+            "warren-trust",
+        ],
+        banned: NOT_IN_THE_BROKER,
+    },
+    Layer {
         package: "warren-runtime",
         directory: "broker/runtime",
         ours: &[
+            "warren-backends",
             "warren-api",
             "warren-config",
             "warren-outbound",
@@ -182,6 +194,7 @@ const LAYERS: &[Layer] = &[
         package: "warren-http",
         directory: "broker/http",
         ours: &[
+            "warren-backends",
             "warren-links",
             "warren-api",
             "warren-config",

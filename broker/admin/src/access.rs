@@ -20,8 +20,9 @@ use axum::http::HeaderMap;
 use axum::middleware::Next;
 use axum::response::Response;
 use tonic::{Code, Status};
-use warren_broker_core::auth::Login;
+use warren_broker_core::auth::external::ExternalUser;
 use warren_broker_core::auth::identity::{ADMINISTRATOR, Identity, Privilege};
+use warren_broker_core::auth::{Login, LoginError};
 use warren_broker_core::topology::User;
 use warren_cluster::administrators::title;
 use warren_cluster::formation::AUTHORIZATION_SCHEME;
@@ -33,8 +34,9 @@ use warren_cluster_core::members::AdminKey;
 
 use super::open_calls;
 use warren_runtime::audit::{Call, Event, Principal, Via};
-use warren_runtime::basic_auth::{authorization, credentials};
+use warren_runtime::basic_auth::{authorization, bearer_token, credentials};
 use warren_runtime::broker::Broker;
+use warren_runtime::broker::events::now_millis;
 use warren_runtime::broker::logins::Protocol;
 
 /// The path prefixes of the calls that work without a majority. An operator needs them to inspect
@@ -95,6 +97,7 @@ enum Proof {
     ClusterSecret,
     /// The user as it was when its password was verified.
     User(Arc<User>),
+    External(Arc<ExternalUser>),
 }
 
 impl Administrator {
@@ -114,6 +117,10 @@ impl Administrator {
         match &self.proof {
             Proof::Certificate(key) => verify_certificate(&self.broker, *key).map(drop),
             Proof::ClusterSecret => Ok(()),
+            Proof::External(user) if user.is_valid(&self.broker.topology(), now_millis()) => Ok(()),
+            Proof::External(_) => Err(Status::unauthenticated(
+                "the token has expired, or the user has changed",
+            )),
             Proof::User(at_login) => {
                 let (topology, name) = (self.broker.topology(), &at_login.name);
                 if let Some(user) = topology
@@ -230,6 +237,7 @@ fn only_reads(path: &str) -> bool {
 enum Credential {
     Certificate(AdminKey),
     Password(Login),
+    Token(String),
     ClusterSecret(Secret),
 }
 
@@ -240,6 +248,7 @@ fn credential(caller: Caller, headers: &HeaderMap) -> Result<Credential, &'stati
         (Caller::Admin(key), ..) => Ok(Credential::Certificate(key)),
         (_, Some(login), _) => Ok(Credential::Password(login)),
         (_, _, Some(proof)) => Ok(Credential::ClusterSecret(proof)),
+        _ if let Some(token) = bearer_token(headers) => Ok(Credential::Token(token.to_owned())),
         (Caller::Node(_), ..) => {
             Err("a node certificate cannot be used as an administrator certificate")
         }
@@ -299,12 +308,12 @@ async fn administrator(
             (name, Proof::ClusterSecret, operator())
         }
         Credential::Password(login) => {
-            let identity = verify_login(broker, &login, address, path).await?;
-            let who = Principal::caller(Via::Grpc, &identity, address);
-            let Identity::User(user) = &identity else {
-                return Err(Status::internal("a password login yielded no user"));
-            };
-            (identity.to_string(), Proof::User(Arc::clone(user)), who)
+            let checked = broker.identify(Protocol::Grpc, &login, address).await;
+            verify_login(broker, checked, address, path)?
+        }
+        Credential::Token(token) => {
+            let checked = broker.identify_token(Protocol::Grpc, &token, address).await;
+            verify_login(broker, checked, address, path)?
         }
     };
     Ok(Administrator {
@@ -317,15 +326,15 @@ async fn administrator(
     })
 }
 
-/// Verifies the password, and that the user has the `administrator` tag.
-async fn verify_login(
+/// Requires an accepted login with the `administrator` tag. Returns the caller's name, its proof
+/// and its form in the audit log.
+fn verify_login(
     broker: &Broker,
-    login: &Login,
+    checked: Result<Identity, LoginError>,
     address: SocketAddr,
     path: &str,
-) -> Result<Identity, Status> {
-    let identity = broker.identify(Protocol::Grpc, login, address).await;
-    let identity = identity.map_err(|error| {
+) -> Result<(String, Proof, Principal), Status> {
+    let identity = checked.map_err(|error| {
         if error.is_temporary() {
             Status::resource_exhausted(error.to_string())
         } else {
@@ -334,15 +343,20 @@ async fn verify_login(
             Status::unauthenticated("wrong user or password")
         }
     })?;
+    let who = Principal::caller(Via::Grpc, &identity, address);
     if !identity.may(Privilege::Administration) {
         warn_throttled!("admin API: access denied, because the user is not an \
                          administrator", %identity, %address);
         let text = format!("{identity} does not have the tag '{ADMINISTRATOR}'");
-        let who = Principal::caller(Via::Grpc, &identity, address);
         Call::new(broker.audit(), who, None, path, false).denied(&text);
         return Err(Status::permission_denied(text));
     }
-    Ok(identity)
+    let proof = match &identity {
+        Identity::User(user) => Proof::User(Arc::clone(user)),
+        Identity::External(user) => Proof::External(Arc::clone(user)),
+        Identity::Operator => return Err(Status::internal("a login yielded no user")),
+    };
+    Ok((identity.to_string(), proof, who))
 }
 
 /// The certificate's holder as `warren admin list` shows it, even if it is no longer valid.

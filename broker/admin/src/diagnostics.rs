@@ -6,6 +6,7 @@ use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
 use super::access::who;
+use super::explain_access;
 use warren_api::admin_v1 as proto;
 use warren_api::admin_v1::diagnostics_server::Diagnostics;
 use warren_config::log_level;
@@ -96,6 +97,16 @@ impl Diagnostics for Service {
         });
         let checks = checks.collect();
         Ok(Response::new(proto::ListFindingsResponse { checks }))
+    }
+
+    async fn explain_access(
+        &self,
+        request: Request<proto::ExplainAccessRequest>,
+    ) -> Result<Response<proto::ExplainAccessResponse>, Status> {
+        who(&request)?;
+        explain_access::run(&self.broker, request.into_inner())
+            .await
+            .map(Response::new)
     }
 
     async fn stop_node(

@@ -10,6 +10,7 @@ mod cluster;
 mod convert;
 mod definitions;
 mod diagnostics;
+mod explain_access;
 mod links;
 mod lists;
 mod messages;

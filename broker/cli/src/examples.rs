@@ -17,6 +17,8 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("Simulate a crash, from another terminal", "warren dev kill 2"),
     ("Show the cluster's health", "warren cluster status"),
     ("Fail unless every queue is available within 30 s", "warren cluster check --timeout 30s"),
+    ("Show why a user may or may not read a queue",
+        "warren auth explain --login ann --permission read --queue orders"),
     ("List all problems with their next steps", "warren problem list"),
     ("Accept for a week that a queue has no consumers",
         "warren problem mute no-consumers archive --vhost / --for 7d"),

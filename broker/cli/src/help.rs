@@ -11,7 +11,7 @@ use clap::Command;
 #[rustfmt::skip]
 const GROUPS: [(&str, &[&str]); 6] = [
     ("Run nodes", &["start", "dev"]),
-    ("Check and diagnose", &["problem", "health", "doctor", "top", "audit", "perf"]),
+    ("Check and diagnose", &["problem", "health", "doctor", "top", "audit", "auth", "perf"]),
     ("Manage the cluster", &["cluster", "node", "shard", "backup", "admin", "tls"]),
     ("Manage queues and clients",
         &["queue", "exchange", "binding", "message", "connection", "channel", "consumer"]),

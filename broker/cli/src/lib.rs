@@ -5,6 +5,7 @@
 
 mod admin;
 mod audit;
+mod auth;
 mod backup;
 mod client;
 mod cluster;
@@ -79,6 +80,8 @@ enum Command {
     Admin(admin::Arguments),
     /// Manage users and their permissions.
     User(user::Arguments),
+    /// Explain why a token or a login is allowed or refused.
+    Auth(auth::Arguments),
     /// Manage virtual hosts.
     Vhost(vhost::Arguments),
     /// Manage policies for queues and exchanges.
@@ -161,6 +164,7 @@ pub fn run(server: &Server) -> i32 {
         Some(Command::Dev(arguments)) => dev::run(&arguments),
         Some(Command::Admin(arguments)) => admin::run(arguments),
         Some(Command::User(arguments)) => user::run(arguments),
+        Some(Command::Auth(arguments)) => auth::run(arguments),
         Some(Command::Vhost(arguments)) => vhost::run(arguments),
         Some(Command::Policy(arguments)) => policy::run(arguments),
         Some(Command::Parameter(arguments)) => parameter::run(arguments),

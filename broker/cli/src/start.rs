@@ -115,6 +115,8 @@ impl Arguments {
         self.apply(&mut config);
         let notes = config.protocols.check().map_err(anyhow::Error::msg)?;
         config.notes.extend(notes);
+        let notes = config.auth.check().map_err(anyhow::Error::msg)?;
+        config.notes.extend(notes);
         Ok(config)
     }
 

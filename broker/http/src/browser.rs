@@ -50,13 +50,15 @@ pub(crate) fn digest(token: &[u8]) -> Digest {
 
 /// The session that the request's cookie refers to. It may have ended.
 pub(crate) fn presented_session(call: &Call) -> Option<Digest> {
+    presented_token(call).map(digest)
+}
+
+pub(crate) fn presented_token(call: &Call) -> Option<&[u8]> {
     call.headers.get(header::COOKIE)?;
     let prefix = cookie_name(call) + "=";
     let lines = call.headers.get_all(header::COOKIE).iter();
     let mut cookies = lines.flat_map(|line| line.as_bytes().split(|it| *it == b';'));
-    cookies
-        .find_map(|it| it.trim_ascii().strip_prefix(prefix.as_bytes()))
-        .map(digest)
+    cookies.find_map(|it| it.trim_ascii().strip_prefix(prefix.as_bytes()))
 }
 
 /// The value of `Set-Cookie`. It has no `Path`, because the default is the `api` directory as the

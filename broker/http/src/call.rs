@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use axum::http::{HeaderMap, Method};
 use warren_broker_core::auth::identity::{Identity, Privilege};
+use warren_broker_core::auth::subject::Subject;
 use warren_broker_core::definitions::Pattern;
 use warren_broker_core::definitions::limits::TEXT_BYTES_MAX;
 use warren_broker_core::interchange::NAME_BYTES_MAX;
@@ -65,6 +66,27 @@ impl Caller {
     pub(super) fn name(&self) -> &str {
         let user = self.identity.as_ref().and_then(Identity::user);
         user.map_or("", |name| name)
+    }
+
+    /// Whether the caller is the user with this name and realm.
+    pub(super) fn is(&self, name: &str, realm: Option<&str>) -> bool {
+        self.name() == name && self.realm() == realm
+    }
+
+    pub(super) fn realm(&self) -> Option<&str> {
+        self.identity.as_ref()?.realm().map(|it| &**it)
+    }
+
+    /// Whether the internal user of the caller's name belongs to the caller.
+    pub(super) fn has_account(&self) -> bool {
+        self.identity
+            .as_ref()
+            .is_some_and(|it| it.account().is_some())
+    }
+
+    pub(super) fn may_enter(&self, topology: &Topology, vhost: &str) -> bool {
+        let identity = self.identity.as_ref();
+        identity.is_some_and(|it| it.may_enter(topology, vhost))
     }
 
     pub(super) fn may(&self, right: Privilege) -> bool {
@@ -176,10 +198,22 @@ impl Call {
         Fields::parse(self.body.bytes.clone()).await
     }
 
+    /// The holder of the caller's permissions in the path's `{vhost}`.
+    pub(super) fn subject(&self) -> Result<Subject, Error> {
+        let subject = self.caller.identity.as_ref().and_then(Identity::subject);
+        let may_enter = self
+            .caller
+            .may_enter(&self.topology(), self.vhost()?.name());
+        // A backend may allow every queue, and rely on its check of the vhost.
+        let is_remote = |it: &Subject| it.external().is_some_and(|it| it.authorizer().is_some());
+        let subject = subject.filter(|it| may_enter || !is_remote(it));
+        subject.ok_or_else(|| Error::not_authorised("Access refused."))
+    }
+
     /// Runs an operation in the path's `{vhost}`, with the caller's permissions.
     pub(super) async fn run(&self, operation: Operation) -> Result<Answer, Error> {
         let actor = Actor {
-            user: Some(self.caller.name().into()),
+            user: Some(self.subject()?),
             vhost: Arc::clone(self.vhost()?.name()),
             session: None,
         };

@@ -1,4 +1,4 @@
-//! Authenticates a request by session or password, and checks the user's tags and vhosts.
+//! Authenticates a request by session, password or token, and checks the user's tags and vhosts.
 //!
 //! Invariants:
 //! - No handler runs and no body is read until the caller is authorised for the route.
@@ -7,16 +7,21 @@
 //! - A node whose definitions may be stale serves only routes marked `without_leader`.
 //! - A caller without access to a vhost cannot learn whether it exists.
 
+use std::sync::Arc;
+
 use axum::http::{Method, StatusCode};
+use warren_backends::sealed::Credentials;
 use warren_broker_core::auth::identity::{Identity, Privilege};
-use warren_broker_core::auth::{self, Login};
+use warren_broker_core::auth::{self, Login, LoginError};
+use warren_broker_core::definitions::WebSessionRow;
 
 use super::browser;
 use super::call::Call;
 use super::error::{Error, NO_LOGIN};
 use super::route::Needs;
-use warren_runtime::basic_auth::{authorization, credentials, is_basic};
-use warren_runtime::broker::logins::Protocol;
+use warren_runtime::basic_auth::{authorization, bearer_token, credentials, is_basic};
+use warren_runtime::broker::events::now_millis;
+use warren_runtime::broker::logins::{Protocol, with_vhosts};
 
 const NOT_FOR_OBJECT: &str = "User not authorised to access object";
 
@@ -27,18 +32,42 @@ pub(super) async fn admit(call: &mut Call) -> Result<(), Error> {
     }
     let identity = match resume_session(call).await? {
         Some(identity) => identity,
-        None => check_password(call).await?,
+        None => check_header(call).await?,
     };
     // Set the identity before authorising, so that the audit log also names a refused user.
     call.caller.identity = Some(identity.clone());
     require(&identity, Privilege::Management)?;
+    let vhosts = vhosts_to_ask_about(call, &identity);
+    let identity = with_vhosts(identity, vhosts).await?;
+    call.caller.identity = Some(identity.clone());
     authorise(call, &identity)
+}
+
+/// The vhosts on which the response may depend, if a remote backend decides about them.
+fn vhosts_to_ask_about(call: &Call, identity: &Identity) -> Vec<Arc<str>> {
+    if identity
+        .external()
+        .is_none_or(|it| it.authorizer().is_none())
+    {
+        return Vec::new();
+    }
+    let (topology, named) = (call.topology(), call.segment("vhost"));
+    let needs_all = match call.route.needs {
+        // A link may name other vhosts.
+        Needs::Policymaker => !identity.may(Privilege::Administration),
+        _ => named.is_none() && !identity.may(Privilege::Monitoring),
+    };
+    let names = topology.vhosts().map(|it| it.name());
+    names
+        .filter(|it| needs_all || named == Some(it.as_bytes()))
+        .cloned()
+        .collect()
 }
 
 /// Checks the caller again before a request takes effect, because access may have been revoked
 /// since it began.
 pub(super) async fn confirm(call: &Call) -> Result<(), Error> {
-    let Some(Identity::User(before)) = &call.caller.identity else {
+    let Some(identity) = &call.caller.identity else {
         return Ok(());
     };
     fresh(call).await?;
@@ -47,6 +76,13 @@ pub(super) async fn confirm(call: &Call) -> Result<(), Error> {
             .web_session(digest, call.now())
             .ok_or_else(wrong_credentials)?;
     }
+    let before = match identity {
+        Identity::User(before) => before,
+        Identity::External(user) if !user.is_valid(&call.topology(), now_millis()) => {
+            return Err(wrong_credentials());
+        }
+        Identity::External(_) | Identity::Operator => return authorise(call, identity),
+    };
     let user = call.broker.topology().user(&before.name).cloned();
     let user = user.filter(|user| user.row.password_hash == before.row.password_hash);
     authorise(call, &Identity::User(user.ok_or_else(wrong_credentials)?))
@@ -62,7 +98,8 @@ pub(super) async fn log_in(call: &Call, login: &Login) -> Result<Identity, Error
 async fn resume_session(call: &mut Call) -> Result<Option<Identity>, Error> {
     // A browser may add cached Basic credentials to the console's requests, and the console's
     // cookie to another page's requests.
-    if !browser::has_console_header(&call.headers) && credentials(&call.headers).is_some() {
+    let has_credentials = credentials(&call.headers).is_some() || token(call).is_some();
+    if !browser::has_console_header(&call.headers) && has_credentials {
         return Ok(None);
     }
     let Some(digest) = browser::presented_session(call) else {
@@ -70,13 +107,21 @@ async fn resume_session(call: &mut Call) -> Result<Option<Identity>, Error> {
     };
     fresh(call).await?;
     let topology = call.topology();
-    let session = topology.web_session(&digest, call.now());
-    let Some(user) = session.and_then(|it| topology.user(&it.user)) else {
+    let Some(session) = topology.web_session(&digest, call.now()) else {
         return Ok(None);
     };
     if call.route.method != Method::GET {
         browser::require_console_header(&call.headers)?;
     }
+    if let Some(sealed) = &session.sealed {
+        let identity = repeat_login(call, session, sealed).await?;
+        call.caller.session = Some(digest);
+        return Ok(Some(identity));
+    }
+    let is_accepted = call.broker.apis_accept_internal_users() && !refuses_passwords(call);
+    let Some(user) = topology.user(&session.user).filter(|_| is_accepted) else {
+        return Ok(None);
+    };
     browser::check_host(call, &user.name)?;
     call.caller.session = Some(digest);
     let admitted = auth::admit(
@@ -87,7 +132,46 @@ async fn resume_session(call: &mut Call) -> Result<Option<Identity>, Error> {
     admitted.map(Some).map_err(|_| wrong_credentials())
 }
 
-async fn check_password(call: &Call) -> Result<Identity, Error> {
+/// Checks the credentials of an external user's session, so that its provider can still revoke it.
+async fn repeat_login(
+    call: &Call,
+    session: &WebSessionRow,
+    sealed: &[u8],
+) -> Result<Identity, Error> {
+    let opened = browser::presented_token(call).and_then(|it| Credentials::open(sealed, it));
+    let identity = match opened.ok_or_else(wrong_credentials)? {
+        Credentials::SignOn(tokens) => check_token(call, &tokens.token).await?,
+        Credentials::Password { user, password } => {
+            let password = password.into_bytes();
+            identify(call, &Login { user, password }).await?
+        }
+    };
+    let [name, realm] = [identity.user(), identity.realm()].map(|it| it.map(|it| &**it));
+    let is_same = name == Some(session.user.as_str()) && realm == session.realm.as_deref();
+    is_same.then_some(identity).ok_or_else(wrong_credentials)
+}
+
+/// Without a backend for it, a bearer token is meant for a proxy and is ignored.
+fn token(call: &Call) -> Option<&str> {
+    bearer_token(&call.headers).filter(|_| call.broker.backends().is_some())
+}
+
+fn refuses_passwords(call: &Call) -> bool {
+    call.broker.config().auth.console.refuses_passwords
+}
+
+pub(super) async fn check_token(call: &Call, token: &str) -> Result<Identity, Error> {
+    let checking = call
+        .broker
+        .identify_token(Protocol::Http, token, call.caller.address);
+    checking.await.map_err(refused)
+}
+
+async fn check_header(call: &Call) -> Result<Identity, Error> {
+    if let Some(token) = token(call) {
+        fresh(call).await?;
+        return check_token(call, token).await;
+    }
     let Some(login) = credentials(&call.headers) else {
         return Err(match authorization(&call.headers) {
             Some((scheme, _)) if is_basic(scheme) => Error::bare(StatusCode::BAD_REQUEST),
@@ -100,14 +184,19 @@ async fn check_password(call: &Call) -> Result<Identity, Error> {
 
 async fn identify(call: &Call, login: &Login) -> Result<Identity, Error> {
     browser::check_host(call, &login.user)?;
-    match call
+    if refuses_passwords(call) {
+        return Err(wrong_credentials());
+    }
+    let checking = call
         .broker
-        .identify(Protocol::Http, login, call.caller.address)
-        .await
-    {
-        Ok(identity) => Ok(identity),
-        Err(why) if why.is_temporary() => Err(Error::unavailable(why.to_string())),
-        Err(_) => Err(wrong_credentials()),
+        .identify(Protocol::Http, login, call.caller.address);
+    checking.await.map_err(refused)
+}
+
+fn refused(error: LoginError) -> Error {
+    match error.is_temporary() {
+        true => Error::unavailable(error.to_string()),
+        false => wrong_credentials(),
     }
 }
 
@@ -130,13 +219,14 @@ fn authorise(call: &Call, identity: &Identity) -> Result<(), Error> {
         Needs::Nothing | Needs::Management => require(identity, Privilege::Management)?,
         Needs::Monitoring => require(identity, Privilege::Monitoring)?,
         Needs::Administrator => require(identity, Privilege::Administration)?,
+        // Users of other realms may have the same name, so these handlers also compare the realm.
         Needs::OwnOr(_) if call.bytes("user") == name.as_bytes() => {
             require(identity, Privilege::Management)?;
         }
         Needs::OwnOr(right) => require(identity, right)?,
         Needs::Policymaker => {
             require(identity, Privilege::Policies)?;
-            let is_inside = |vhost: &str| topology.permission(name, vhost).is_some();
+            let is_inside = |vhost: &str| identity.may_enter(&topology, vhost);
             if !identity.may(Privilege::Administration) && !vhost.as_deref().is_none_or(is_inside) {
                 return Err(Error::not_authorised(NOT_FOR_OBJECT));
             }
@@ -154,7 +244,7 @@ pub(super) fn require_of(call: &Call, right: Privilege) -> Result<(), Error> {
     require(identity.ok_or_else(wrong_credentials)?, right)
 }
 
-fn require(identity: &Identity, right: Privilege) -> Result<(), Error> {
+pub(super) fn require(identity: &Identity, right: Privilege) -> Result<(), Error> {
     if identity.may(right) {
         return Ok(());
     }

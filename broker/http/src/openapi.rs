@@ -65,7 +65,7 @@ pub(super) fn describe(routes: &[Route], path_prefix: &str) -> Value {
             "version": env!("CARGO_PKG_VERSION"),
         },
         "servers": [{ "url": if path_prefix.is_empty() { "/" } else { path_prefix } }],
-        "security": [{ "basic": [] }],
+        "security": [{ "basic": [] }, { "bearer": [] }],
         "paths": paths,
         "components": {
             "schemas": components.0,
@@ -74,7 +74,10 @@ pub(super) fn describe(routes: &[Route], path_prefix: &str) -> Value {
                 "BadRequest": { "description": "Invalid input", "content": content(&bad_request) },
                 "FailedCheck": { "description": "The check failed", "content": content(&failed) },
             },
-            "securitySchemes": { "basic": { "type": "http", "scheme": "basic" } },
+            "securitySchemes": {
+                "basic": { "type": "http", "scheme": "basic" },
+                "bearer": { "type": "http", "scheme": "bearer" },
+            },
         },
     })
 }

@@ -23,6 +23,7 @@ use warren_runtime::broker::Broker;
 /// In the order of the `Allow` header.
 const METHODS: [Method; 4] = [Method::GET, Method::PUT, Method::POST, Method::DELETE];
 
+const SIGN_ON_CALLBACK: &str = "/js/oidc-oauth/login-callback.html";
 const NO_CLI: &str = "Warren does not include rabbitmqadmin. Install it separately.";
 
 /// Handles every request to the API's port.
@@ -66,6 +67,10 @@ async fn route(broker: Arc<Broker>, peer: SocketAddr, request: Request) -> Respo
                     .into_response(),
             )
         }
+        // Identity providers have RabbitMQ's callback registered, so the console uses it too.
+        None if method == Method::GET && path == Some(SIGN_ON_CALLBACK) => {
+            Ok(to_console(request.uri().query().unwrap_or_default()))
+        }
         None if path == Some("/cli/rabbitmqadmin") => {
             Err(Error::new(StatusCode::NOT_FOUND, "not_found", NO_CLI))
         }
@@ -89,6 +94,13 @@ async fn route(broker: Arc<Broker>, peer: SocketAddr, request: Request) -> Respo
     }
     headers.extend(allowed(&routes).map(|methods| (header::ALLOW, methods)));
     response
+}
+
+/// Passes a provider's response to the console's page.
+fn to_console(query: &str) -> Response {
+    let mut encoded = form_urlencoded::Serializer::new(String::new());
+    encoded.extend_pairs(form_urlencoded::parse(query.as_bytes()));
+    Redirect::to(&format!("../../?{}", encoded.finish())).into_response()
 }
 
 async fn call(

@@ -290,6 +290,7 @@ impl<S: ClientSession> Connection<S> {
             let principal = || {
                 let (from, user) = session.source();
                 Principal::client(from.protocol.into(), user.cloned(), from.address)
+                    .in_realm(session.realm())
             };
             let is_publish = |item: &Item| matches!(item, Item::Propose { .. });
             let has_publishes = self.work.items.iter().any(is_publish);

@@ -4,7 +4,7 @@
 //! - Every request has a time limit, and every response has a size limit.
 //! - A redirect is returned to the caller and never followed, so credentials reach only the
 //!   configured address.
-//! - Server certificates are always verified.
+//! - Server certificates are verified, unless the caller provides TLS settings that do not.
 //! - Errors name the scheme, host and port, but no path, query or header. Those may hold secrets.
 
 #[doc(hidden)]
@@ -87,25 +87,32 @@ impl Client {
     /// # Errors
     /// The CA file cannot be read, or contains no certificate.
     pub fn new(options: &Options) -> Result<Self, Error> {
+        let tls = tls_config(options.ca_file.as_deref())?;
+        let client = Self::with_tls(tls, options.timeout, IDLE_CONNECTIONS_PER_HOST);
+        Ok(client.with_response_limit(options.response_bytes_max))
+    }
+
+    /// A client with the caller's TLS settings, and the default limit for responses.
+    pub fn with_tls(tls: rustls::ClientConfig, timeout: Duration, idle_max: usize) -> Self {
         let mut tcp = HttpConnector::new();
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
-        tcp.set_connect_timeout(Some(options.timeout.min(CONNECT_TIMEOUT_MAX)));
+        tcp.set_connect_timeout(Some(timeout.min(CONNECT_TIMEOUT_MAX)));
         let connector = HttpsConnectorBuilder::new()
-            .with_tls_config(tls_config(options.ca_file.as_deref())?)
+            .with_tls_config(tls)
             .https_or_http()
             .enable_http1()
             .wrap_connector(tcp);
         let pool = hyper_util::client::legacy::Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(IDLE_TIMEOUT)
-            .pool_max_idle_per_host(IDLE_CONNECTIONS_PER_HOST)
+            .pool_max_idle_per_host(idle_max)
             .build(connector);
-        Ok(Self {
+        Self {
             pool,
-            timeout: options.timeout,
-            response_bytes_max: options.response_bytes_max,
-        })
+            timeout,
+            response_bytes_max: Options::default().response_bytes_max,
+        }
     }
 
     /// A client with another size limit that shares this client's connections.

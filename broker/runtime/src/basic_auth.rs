@@ -15,6 +15,12 @@ pub fn is_basic(scheme: &str) -> bool {
     scheme.eq_ignore_ascii_case("basic")
 }
 
+/// The token of a `Bearer` authorization header.
+pub fn bearer_token(headers: &HeaderMap) -> Option<&str> {
+    let (scheme, token) = authorization(headers)?;
+    scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
+}
+
 /// The name and password of a `Basic` authorization header.
 pub fn credentials(headers: &HeaderMap) -> Option<Login> {
     parse(headers.get(header::AUTHORIZATION)?.as_bytes())

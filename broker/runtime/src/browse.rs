@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use warren_broker_core::auth::access::{Access, AccessCache, Resource};
-use warren_broker_core::definitions::QueueKind;
+use warren_broker_core::auth::access::{Access, Resource};
+use warren_broker_core::auth::need::Need;
+use warren_broker_core::definitions::{ExchangeKind, QueueKind};
 use warren_broker_core::exception::Exception;
 use warren_broker_core::ids::MessageId;
 use warren_broker_core::message::{self, DEATHS, MessageParts};
@@ -164,26 +165,40 @@ impl Browser {
     fn may_publish(&self, message: &Message) -> bool {
         let claimed = Properties::from_raw(&message.properties).user_id();
         claimed
-            .zip(self.caller.user.as_deref())
-            .is_none_or(|(claimed, name)| {
-                claimed.as_bytes() == name.as_bytes()
-                    || self
-                        .broker
-                        .topology()
-                        .user(name)
-                        .is_some_and(|it| it.row.has_tag("impersonator"))
+            .zip(self.caller.user.as_ref())
+            .is_none_or(|(claimed, user)| {
+                claimed.as_bytes() == user.name().as_bytes()
+                    || user.may_impersonate(&self.broker.topology())
             })
     }
 
     /// A client can forge `x-death`, so the caller must be allowed to publish to its address.
-    fn check_address(&self, exchange: &[u8], key: &[u8]) -> Result<(), Exception> {
-        let Some(user) = self.caller.user.clone() else {
+    async fn check_address(&self, exchange: &[u8], key: &[u8]) -> Result<(), Exception> {
+        let (Some(user), vhost) = (&self.caller.user, &self.caller.vhost) else {
             return Ok(());
         };
-        let topology = self.broker.topology();
-        let mut access = AccessCache::new(user, Arc::clone(&self.caller.vhost));
-        access.check(&topology, Access::Write, Resource::Exchange(exchange))?;
-        access.check_topic(&topology, Access::Write, exchange, key)
+        let (broker, access) = (&self.broker, Access::Write);
+        let need = Need::Resource(access, Resource::Exchange(exchange));
+        broker.check_permission(user, vhost, need).await?;
+        let kind = broker
+            .topology()
+            .vhost(vhost)
+            .and_then(|it| Some(it.exchange(exchange)?.row.routes_as()));
+        // Scopes and backends deny topics by default, so they apply only to topic exchanges.
+        if user.external().is_some() && kind != Some(ExchangeKind::Topic) {
+            return Ok(());
+        }
+        broker
+            .check_permission(
+                user,
+                vhost,
+                Need::Topic {
+                    access,
+                    exchange,
+                    key,
+                },
+            )
+            .await
     }
 
     /// Waits for other replays of the queue on this node, which would copy the same messages.
@@ -223,7 +238,7 @@ impl Browser {
                     // With another key, a message that is dead-lettered again could be unroutable.
                     let death = Death::of(it).filter(|death| death.queue == queue);
                     if let Some((exchange, key)) = death.and_then(|death| death.address) {
-                        if let Err(refusal) = self.check_address(exchange, key) {
+                        if let Err(refusal) = self.check_address(exchange, key).await {
                             fail(it.id, &refusal.text);
                             continue;
                         }

@@ -3,11 +3,14 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use warren_broker_core::auth::access::{Access, Resource};
+use warren_broker_core::auth::need::Need;
 use warren_broker_core::auth::sasl::Mechanism;
+use warren_broker_core::auth::scopes::Scopes;
 use warren_broker_core::definitions::{
     BindingKey, DestinationKind, ExchangeKey, ExchangeKind, ExchangeRow, Owner, PermissionKey,
     PermissionRow, QueueKey, QueueKind, QueueRow, Store, Tombstone, TopicPermissionKey,
-    TopicPermissionRow, UserKey, UserRow, VhostKey, VhostRow,
+    TopicPermissionRow, UserKey, UserRow, VhostKey, VhostRow, WebSessionRow,
 };
 use warren_broker_core::ids::{Holder, MessageId, QueueId, SessionId, Token};
 use warren_broker_core::message::{self, MessageParts};
@@ -50,6 +53,8 @@ fn definitions() {
         .for_each(|bytes: &Vec<u8>| {
             same!(bytes, VhostRow);
             same!(bytes, UserRow);
+            same!(bytes, WebSessionRow);
+            match_scopes(bytes);
             same!(bytes, PermissionRow);
             same!(bytes, TopicPermissionRow);
             same!(bytes, ExchangeRow);
@@ -76,6 +81,20 @@ fn definitions() {
             }
             build(bytes);
         });
+}
+
+/// Any bytes are harmless as a scope, and match only themselves once they are escaped.
+fn match_scopes(bytes: &[u8]) {
+    let allows = |pattern: &str, name: &[u8]| {
+        let (scope, queue) = (format!("read:*/{pattern}"), Resource::Queue(name));
+        let scopes = Scopes::from_iter([scope.as_str()]);
+        scopes
+            .find("/", Some(Need::Resource(Access::Read, queue)))
+            .is_some()
+    };
+    allows(&String::from_utf8_lossy(bytes), bytes);
+    let escaped = Vec::from_iter(bytes.iter().map(|it| format!("%{it:02x}"))).concat();
+    assert!(allows(&escaped, bytes) && !allows(&escaped, &[bytes, &[0]].concat()));
 }
 
 /// Overwrites part of `target` with `bytes`. The first byte selects the position.

@@ -1,6 +1,7 @@
 //! A simulated node: the real lane, topology and sessions, without threads, sockets or files. The
 //! simulator steps these parts in any order.
 
+mod backend;
 mod backup;
 mod driver;
 mod links;
@@ -440,6 +441,9 @@ impl Node {
             events: VecDeque::new(),
             lost: false,
         });
+        if let Some(user) = backend::user(seed) {
+            served.session.trust(user);
+        }
         if self.alarm.is_some() {
             served.events.push_back(Event::Blocked(self.alarm.clone()));
         }
@@ -507,6 +511,7 @@ impl Node {
             }
             session.pump(now, &env, &mut work);
         }
+        served.events.extend(backend::decisions(&work));
         let is_over = served.lost && session.is_over();
         self.submit(id, &mut work);
         self.keep_session(id, served, is_over);

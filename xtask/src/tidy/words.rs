@@ -203,6 +203,8 @@ const BANS: &[Ban] = &[
         except: &[
             "cluster/node/src/tls/",
             "broker/runtime/src/tls/x509.rs",
+            // A signing key for tokens may be given as a certificate.
+            "broker/backends/src/oauth2/key.rs",
             // These tests need certificates for mock servers.
             "broker/outbound/src/tests.rs",
             "tests/faults/suite/provisioning.rs",

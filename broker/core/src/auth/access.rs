@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use warren_protocol::ReplyCode;
 
+use super::need::Need;
 use crate::definitions::Pattern;
 use crate::exception::{Exception, resource};
 use crate::names::Name;
@@ -57,6 +58,13 @@ pub struct AccessCache {
 }
 
 impl Access {
+    #[must_use]
+    pub fn from_name(name: &str) -> Option<Self> {
+        [Self::Configure, Self::Write, Self::Read]
+            .into_iter()
+            .find(|it| it.name() == name)
+    }
+
     /// The permission's name in RabbitMQ's error texts.
     #[must_use]
     pub fn name(self) -> &'static str {
@@ -104,7 +112,7 @@ pub fn check(
     if pattern.is_some_and(|pattern| pattern.matches(resource.name())) {
         return Ok(());
     }
-    Err(refusal(user, vhost, access, resource))
+    Err(Need::Resource(access, resource).refusal(user, vhost))
 }
 
 /// Refuses access to an internal queue. Its messages are meant for other queues, so a pattern that
@@ -128,15 +136,6 @@ fn pattern(grants: &Grants, access: Access) -> Option<&Pattern> {
         Access::Write => &permission.write,
         Access::Read => &permission.read,
     })
-}
-
-fn refusal(user: &str, vhost: &str, access: Access, wanted: Resource<'_>) -> Exception {
-    let named = resource(wanted.kind(), wanted.name(), vhost);
-    let text = format!(
-        "{} access to {named} refused for user '{user}'",
-        access.name()
-    );
-    Exception::new(ReplyCode::AccessRefused, text)
 }
 
 impl AccessCache {
@@ -198,7 +197,7 @@ impl AccessCache {
         if allowed {
             return Ok(());
         }
-        Err(refusal(&self.user, &self.vhost, access, resource))
+        Err(Need::Resource(access, resource).refusal(&self.user, &self.vhost))
     }
 
     /// Checks a routing key against the user's topic permission for this exchange, if there is one.
@@ -248,14 +247,12 @@ impl AccessCache {
         if pattern.matches(routing_key) {
             return Ok(());
         }
-        let text = format!(
-            "{} access to topic '{}' in {} refused for user '{}'",
-            access.name(),
-            String::from_utf8_lossy(routing_key),
-            resource("exchange", exchange, &self.vhost),
-            self.user
-        );
-        Err(Exception::new(ReplyCode::AccessRefused, text))
+        let need = Need::Topic {
+            access,
+            exchange,
+            key: routing_key,
+        };
+        Err(need.refusal(&self.user, &self.vhost))
     }
 
     /// Replaces the variables with the session's names. They are escaped, so that a user named `.*`

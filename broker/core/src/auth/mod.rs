@@ -9,9 +9,14 @@ use crate::protocol::Protocol;
 use crate::topology::{Topology, User};
 
 pub mod access;
+pub(crate) mod decisions;
+pub mod external;
 pub mod identity;
+pub mod need;
 pub mod password;
 pub mod sasl;
+pub mod scopes;
+pub mod subject;
 
 /// Why a login was refused. Only the log has the reason, and the client does not learn it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -36,6 +41,10 @@ pub enum LoginError {
     Throttled,
     #[error("the node is busy checking other passwords; try again later")]
     Busy,
+    #[error("no backend accepted the login")]
+    Refused,
+    #[error("an authentication backend is unavailable; try again later")]
+    Unavailable,
 }
 
 impl LoginError {
@@ -43,7 +52,7 @@ impl LoginError {
     /// credentials.
     #[must_use]
     pub fn is_temporary(self) -> bool {
-        matches!(self, Self::Throttled | Self::Busy)
+        matches!(self, Self::Throttled | Self::Busy | Self::Unavailable)
     }
 }
 
@@ -61,6 +70,55 @@ impl fmt::Debug for Login {
     }
 }
 
+/// A login that the driver must verify.
+#[derive(Clone, Debug)]
+pub struct LoginRequest {
+    pub login: Login,
+    pub kind: LoginKind,
+    /// The vhost and the identifier of an MQTT client.
+    pub client: Option<(String, Arc<str>)>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum LoginKind {
+    /// The password may also be a token.
+    Password,
+    /// Only the OAuth 2 backend may accept the login.
+    Token,
+    /// A verified certificate names the user, so there is no password.
+    Certificate,
+}
+
+impl LoginRequest {
+    #[must_use]
+    pub fn new(login: Login, kind: LoginKind) -> Self {
+        Self {
+            login,
+            kind,
+            client: None,
+        }
+    }
+}
+
+/// Whether a text has the form of a JSON Web Token: an encoded JSON object, and further parts.
+#[must_use]
+pub fn is_token(text: &[u8]) -> bool {
+    let starts = [b"eyJ", b"eyA", b"ewo", b"ew0"];
+    text.len() > 32
+        && starts.iter().any(|it| text.starts_with(&it[..]))
+        && text.split(|it| *it == b'.').nth(2).is_some()
+}
+
+/// A claimed user name for logs and events. Some clients send their token in its place.
+#[must_use]
+pub fn shown_name(name: &str) -> &str {
+    if is_token(name.as_bytes()) {
+        "(a token)"
+    } else {
+        name
+    }
+}
+
 /// The connection on which a client logs in.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LoginSource {
@@ -75,15 +133,19 @@ pub trait Authenticator: fmt::Debug + Send + Sync {
     fn check_fast(&self, topology: &Topology, login: &Login, from: LoginSource)
     -> Option<Identity>;
 
+    /// Whether users may come from other backends than the internal one.
+    fn has_backends(&self) -> bool {
+        false
+    }
+
     /// Records the outcome of a login that was decided without a password check.
     fn note_login(&self, user: &str, from: LoginSource, outcome: Result<(), LoginError>);
 
     /// Records that an authenticated user was denied access to a vhost.
-    fn note_vhost_denied(&self, _user: &str, _from: LoginSource, _vhost: &str, _why: &str) {}
+    fn note_vhost_denied(&self, _user: &Identity, _from: LoginSource, _vhost: &str, _why: &str) {}
 }
 
 /// Checks the user and the password, and that a user in `loopback_users` connects over loopback.
-/// All protocols and APIs log in through this function.
 ///
 /// # Errors
 /// The reason for the refusal. An unknown user takes as long as a wrong password.
@@ -110,10 +172,23 @@ pub fn admit(
     loopback_users: &[String],
     from: IpAddr,
 ) -> Result<Identity, LoginError> {
+    check_loopback(&user.name, loopback_users, from)?;
+    Ok(Identity::User(Arc::clone(user)))
+}
+
+/// As in RabbitMQ, `loopback_users` restricts a name in every backend.
+///
+/// # Errors
+/// If the user may connect only over loopback.
+pub fn check_loopback(
+    user: &str,
+    loopback_users: &[String],
+    from: IpAddr,
+) -> Result<(), LoginError> {
     // An IPv6 socket may report ::ffff:127.0.0.1.
     let is_loopback = from.to_canonical().is_loopback();
-    if !is_loopback && loopback_users.iter().any(|name| **name == *user.name) {
+    if !is_loopback && loopback_users.iter().any(|name| name == user) {
         return Err(LoginError::NotLoopback);
     }
-    Ok(Identity::User(Arc::clone(user)))
+    Ok(())
 }

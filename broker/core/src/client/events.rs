@@ -6,7 +6,8 @@ use warren_cluster_core::batch::Outcome;
 use warren_protocol::ReplyCode;
 
 use super::login::{self, Stage};
-use super::{Cause, Handler, Lifecycle as _, Outgoing};
+use super::{Cause, Handler, Lifecycle as _, Outgoing, renewal};
+use crate::auth::external::Decision;
 use crate::endpoint::channel_of;
 use crate::endpoint::context::StepContext;
 use crate::endpoint::event::{Event, mark};
@@ -39,8 +40,11 @@ pub(super) fn take_event(session: &mut impl Handler, event: Event, cx: &mut Step
             if pending.is_some_and(|it| it.stage == Stage::Checking) {
                 let result = client.complete_login(checked, cx);
                 session.logged_in(result, cx);
+            } else {
+                renewal::complete(session, checked, cx);
             }
         }
+        Event::Authorized { token, decision } => take_decision(session, token, decision, cx),
         Event::Blocked(Some(reason)) => client.endpoint.raise_alarm(reason),
         Event::Blocked(None) => {
             if client.endpoint.clear_alarm() {
@@ -58,15 +62,42 @@ pub(super) fn take_event(session: &mut impl Handler, event: Event, cx: &mut Step
             }
         }
         Event::PermissionsChanged(changed) => {
-            for (number, refusal) in client.endpoint.forbidden_consumers(&changed, cx) {
-                session.consumer_forbidden(number, refusal, cx);
+            if client.endpoint.principal.is_affected_by(&changed) {
+                recheck_permissions(session, cx);
             }
-            let client = session.client();
-            let principal = &client.endpoint.principal;
-            let own = (principal.user.clone(), principal.vhost.clone());
-            if client.is_open() && changed.contains(&own) {
-                session.permissions_changed(cx);
-            }
+        }
+    }
+}
+
+/// Ends the consumers and subscriptions that the user's permissions no longer allow.
+pub(super) fn recheck_permissions(session: &mut impl Handler, cx: &mut StepContext<'_, '_>) {
+    for (number, refusal) in session.client().endpoint.forbidden_consumers(cx) {
+        session.consumer_forbidden(number, refusal, cx);
+    }
+    if session.client().is_open() {
+        session.permissions_changed(cx);
+    }
+}
+
+fn take_decision(
+    session: &mut impl Handler,
+    token: Token,
+    decision: Option<Decision>,
+    cx: &mut StepContext<'_, '_>,
+) {
+    let client = session.client_mut();
+    if client.pending_login().is_some() {
+        return login::resume_entry(session, decision, cx);
+    }
+    if client.operations.contains_key(&token) {
+        return respond(session, token, Response::Authorized(decision), cx);
+    }
+    match client.endpoint.take_decision(token, decision, cx.now) {
+        Ok(true) => session.wake(cx),
+        Ok(false) => {}
+        Err(error) => {
+            client.endpoint.requeue_all(cx.work);
+            session.report(error, Cause::Other, cx);
         }
     }
 }

@@ -40,6 +40,7 @@ impl<P> Client<P> {
             || self.buffered.held_bytes >= self.options.held_bytes_max
             || self.waits_for_budget()
             || self.awaits_lookup()
+            || self.endpoint.awaits_backend()
             || self.outbox.len() >= OUTBOX_BYTES_MAX && self.has_too_much_unsent()
     }
 
@@ -69,6 +70,14 @@ impl<P> Client<P> {
             self.endpoint.block_publish(cx);
             return false;
         }
+        let address = (publish.exchange, publish.routing_key);
+        if self.endpoint.asks_backend()
+            && self
+                .endpoint
+                .publish_awaits_decision(address, properties, cx)
+        {
+            return false;
+        }
         let (endpoint, key) = (&self.endpoint, publish.routing_key);
         if !endpoint.names_queue(publish.exchange, key, cx) {
             return true;
@@ -92,6 +101,12 @@ impl<P> Client<P> {
             self.endpoint.block_request(cx);
             return false;
         }
+        if needs
+            .iter()
+            .any(|need| self.endpoint.awaits_decision(*need, cx))
+        {
+            return false;
+        }
         let none = RemoteLookups::default();
         let results = self.lookups.as_ref().map_or(&none, |it| &it.results);
         let node = needs.iter().find_map(|need| match need {
@@ -103,7 +118,7 @@ impl<P> Client<P> {
         node.map(|node| self.look_up(node, cx)).is_none()
     }
 
-    /// Checks a permission of the client's user.
+    /// Checks a permission that [`Self::may_start_request`] has let pass.
     ///
     /// # Errors
     /// 403 with RabbitMQ's text.
@@ -112,6 +127,9 @@ impl<P> Client<P> {
         need: Need<'_>,
         cx: &StepContext<'_, '_>,
     ) -> Result<(), Exception> {
+        if let Some(external) = self.endpoint.principal.external_permissions() {
+            return external.check(need, self.endpoint.vhost_name());
+        }
         let mut routing = self.endpoint.take_routing();
         let allowed = routing.check_need(need, cx);
         self.endpoint.put_routing(routing);

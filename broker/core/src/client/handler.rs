@@ -2,9 +2,11 @@
 
 use warren_cluster_core::batch::Outcome;
 use warren_cluster_core::ids::Instant;
+use warren_protocol::ReplyCode;
 
-use super::{Client, Lifecycle as _, Outgoing, SessionInfo};
+use super::{Client, EntryError, Lifecycle as _, Outgoing, SessionInfo};
 use crate::auth::LoginError;
+use crate::auth::external::EXPIRED_TEXT;
 use crate::dispatch::publish::ConfirmRun;
 use crate::endpoint::consumer::Consumers;
 use crate::endpoint::context::StepContext;
@@ -64,6 +66,20 @@ pub(crate) trait Handler: Send + Sized + 'static {
 
     /// Tells the client that its connection is open.
     fn entered(&mut self, cx: &mut StepContext<'_, '_>);
+
+    /// Takes a refusal of `enter` that had to wait for a backend.
+    fn entry_refused(&mut self, _vhost: &str, refusal: EntryError, cx: &mut StepContext<'_, '_>) {
+        self.fail(refusal.error, Cause::Other, cx);
+    }
+
+    /// Takes the result of `renew`. After an error, the earlier token still applies.
+    fn renewed(&mut self, _result: Result<(), Exception>, _cx: &mut StepContext<'_, '_>) {}
+
+    /// Closes the connection, because its token has expired.
+    fn expired(&mut self, cx: &mut StepContext<'_, '_>) {
+        let error = Exception::new(ReplyCode::ConnectionForced, EXPIRED_TEXT);
+        self.fail(error, Cause::Forced, cx);
+    }
 
     /// Takes the result of an operation that had to wait.
     fn operation_done(

@@ -37,6 +37,8 @@ pub struct SessionInfo {
     pub blocked_reason: Option<Box<str>>,
     /// The user's name, which is empty until the connection is open.
     pub user: Arc<str>,
+    /// The realm of an external user.
+    pub realm: Option<Arc<str>>,
     pub vhost: Arc<str>,
     pub mechanism: &'static str,
     /// The encoded entries of the table that the client sent.
@@ -71,6 +73,7 @@ impl SessionInfo {
             state: State::Closed,
             blocked_reason: None,
             user,
+            realm: None,
             vhost,
             mechanism: "",
             client_properties: Bytes::new(),
@@ -105,6 +108,7 @@ pub(super) fn snapshot(session: &impl Handler) -> SessionInfo {
     let (user, vhost) = (Arc::clone(&principal.user), Arc::clone(&principal.vhost));
     let mut info = SessionInfo {
         protocol: client.protocol,
+        realm: principal.realm().cloned(),
         is_websocket: client.is_websocket,
         state: state(session),
         blocked_reason: endpoint.flow.reason.clone(),

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use warren_cluster_core::ids::Instant;
 
 use super::login::{self, PendingLogin};
-use super::{Cause, Client, Details, EntryError, Handler, Outbox, Proof};
+use super::{Cause, Client, Details, EntryError, Handler, Outbox, Proof, renewal};
 use crate::definitions::Store;
 use crate::endpoint::context::StepContext;
 use crate::exception::Exception;
@@ -45,7 +45,8 @@ pub(crate) trait Lifecycle: Handler {
         }
     }
 
-    /// Admits an authenticated client to a vhost. Reading pauses until [`Handler::entered`].
+    /// Admits an authenticated client to a vhost. Reading pauses until [`Handler::entered`] or
+    /// [`Handler::entry_refused`].
     fn enter(
         &mut self,
         vhost: &str,
@@ -53,6 +54,11 @@ pub(crate) trait Lifecycle: Handler {
         cx: &mut StepContext<'_, '_>,
     ) -> Result<(), EntryError> {
         login::enter(self, vhost, details, cx)
+    }
+
+    /// Replaces the client's token. Reading pauses until [`Handler::renewed`] has the result.
+    fn renew(&mut self, secret: &[u8], cx: &mut StepContext<'_, '_>) {
+        renewal::begin(self, secret, cx);
     }
 
     /// Whether the session must wait before it reads more input.

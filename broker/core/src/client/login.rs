@@ -12,12 +12,16 @@ use warren_cluster_core::ids::Instant;
 use warren_protocol::ReplyCode;
 
 use super::lifecycle_events::announce_connection;
-use super::{Client, Handler, Phase};
+use super::{Cause, Client, Handler, Phase};
+use crate::auth::external::{self, Decision, EXPIRED_TEXT, Inquiry, Question};
 use crate::auth::identity::Identity;
-use crate::auth::{self, Login, LoginError, LoginSource};
+use crate::auth::subject::Subject;
+use crate::auth::{self, Login, LoginError, LoginKind, LoginRequest, LoginSource};
 use crate::definitions::{ConnectionRow, Store};
+use crate::dispatch::work::Item;
 use crate::endpoint::context::StepContext;
 use crate::endpoint::event::password_changed;
+use crate::endpoint::external::ExternalAccess;
 use crate::endpoint::permissions::{Exemptions, Principal};
 use crate::exception::Exception;
 use crate::ids::Token;
@@ -95,7 +99,11 @@ pub(crate) struct PendingLogin {
     pub(super) deadline: Instant,
     pub(super) stage: Stage,
     /// Credentials that the driver must verify.
-    pub(super) unchecked: Option<Box<Login>>,
+    pub(super) unchecked: Option<Box<LoginRequest>>,
+    /// See [`LoginRequest::client`].
+    client: Option<(String, Arc<str>)>,
+    /// The vhost that a backend is being asked about, and the details of the handshake.
+    entry: Option<(Arc<str>, Details)>,
     /// The identity of a client that needs no login.
     pub(super) trusted: Option<Identity>,
     /// The user name that the client sent.
@@ -121,6 +129,8 @@ impl PendingLogin {
             deadline,
             stage: Stage::Unauthenticated,
             unchecked: None,
+            client: None,
+            entry: None,
             trusted: None,
             claimed: String::new(),
             certified: None,
@@ -130,7 +140,7 @@ impl PendingLogin {
 
     /// Whether the login is being verified or counted. The client's input waits meanwhile.
     pub(super) fn is_waiting(&self) -> bool {
-        matches!(self.stage, Stage::Checking | Stage::Counting(_))
+        self.entry.is_some() || matches!(self.stage, Stage::Checking | Stage::Counting(_))
     }
 
     /// Whether the client has logged in, and so may be told why its connection is closed.
@@ -153,6 +163,13 @@ impl<P> Client<P> {
         self.is_websocket = true;
         if let Some(pending) = self.pending_login() {
             pending.is_foreign_origin = is_foreign_origin;
+        }
+    }
+
+    /// Records the vhost and the identifier that a client has sent together with its credentials.
+    pub(crate) fn introduce(&mut self, vhost: &str, client_id: &Arc<str>) {
+        if let Some(pending) = self.pending_login() {
+            pending.client = Some((vhost.to_owned(), Arc::clone(client_id)));
         }
     }
 
@@ -190,7 +207,7 @@ impl<P> Client<P> {
                 Ok(identity)
             }
             (None, Proof::Password(login)) => self.check_password(login, topology)?,
-            (None, Proof::Certificate) => self.check_certificate(topology),
+            (None, Proof::Certificate) => self.check_certificate(topology)?,
             (None, Proof::Anonymous) => match self.options.anonymous_login.clone() {
                 Some(login) => self.check_password(login, topology)?,
                 None => self.note_login("", Err(LoginError::NoAnonymous)),
@@ -203,7 +220,7 @@ impl<P> Client<P> {
     /// password is not checked then, so that a foreign page cannot guess it.
     fn claim(&mut self, user: &str) -> Result<(), LoginError> {
         let is_foreign = self.pending_login().is_some_and(|pending| {
-            user.clone_into(&mut pending.claimed);
+            auth::shown_name(user).clone_into(&mut pending.claimed);
             pending.is_foreign_origin
         });
         if is_foreign && self.options.loopback_users.iter().any(|it| it == user) {
@@ -227,22 +244,45 @@ impl<P> Client<P> {
         };
         let identity = authenticator.check_fast(topology, &login, from);
         if identity.is_none() {
-            let pending = self.pending_login()?;
-            (pending.stage, pending.unchecked) = (Stage::Checking, Some(Box::new(login)));
+            self.pass_to_driver(login, LoginKind::Password);
         }
         identity.map(Ok)
     }
 
-    fn check_certificate(&mut self, topology: &Topology) -> Result<Identity, LoginError> {
+    fn pass_to_driver(&mut self, login: Login, kind: LoginKind) {
+        if let Some(pending) = self.pending_login() {
+            let client = pending.client.take();
+            pending.unchecked = Some(Box::new(LoginRequest {
+                login,
+                kind,
+                client,
+            }));
+            pending.stage = Stage::Checking;
+        }
+    }
+
+    fn check_certificate(&mut self, topology: &Topology) -> Option<Result<Identity, LoginError>> {
         let Some(name) = self.pending_login().and_then(|it| it.certified.take()) else {
-            return self.note_login("", Err(LoginError::NoCertificate));
+            return Some(self.note_login("", Err(LoginError::NoCertificate)));
         };
-        let checked = self.claim(&name).and_then(|()| {
+        let claimed = self.claim(&name);
+        if claimed.is_ok()
+            && self
+                .options
+                .authenticator
+                .as_ref()
+                .is_some_and(|it| it.has_backends())
+        {
+            let (user, password) = (name, Vec::new());
+            self.pass_to_driver(Login { user, password }, LoginKind::Certificate);
+            return None;
+        }
+        let checked = claimed.and_then(|()| {
             let user = topology.user(&name).ok_or(LoginError::UnknownUser)?;
             let address = self.endpoint.peer.address;
             auth::admit(user, &self.options.loopback_users, address)
         });
-        self.note_login(&name, checked)
+        Some(self.note_login(&name, checked))
     }
 
     /// Reports a login that was decided without the authenticator.
@@ -268,7 +308,10 @@ impl<P> Client<P> {
         let Some(pending) = self.pending_login() else {
             return checked.map(drop);
         };
-        let claimed = std::mem::take(&mut pending.claimed);
+        let claimed = match &checked {
+            Ok(Identity::External(user)) => user.name.to_string(),
+            _ => std::mem::take(&mut pending.claimed),
+        };
         let result = checked.map(|identity| pending.stage = Stage::Authenticated(identity));
         match result {
             Ok(()) => self.announce("user.authentication.success", cx, |_, headers| {
@@ -286,7 +329,7 @@ impl<P> Client<P> {
     fn admit(
         &mut self,
         identity: &Identity,
-        wanted: &str,
+        (wanted, is_allowed): (&str, bool),
         details: Details,
         topology: &Topology,
     ) -> Result<(), EntryError> {
@@ -296,9 +339,16 @@ impl<P> Client<P> {
             return Err(EntryRefusal::NotUpgraded.with_text(text));
         }
         let is_trusted = *identity == Identity::Operator;
-        let user = identity.user();
-        let user = user.map_or_else(|| TRUSTED_USER.into(), Arc::clone);
-        if let (Identity::User(login), Some(now)) = (identity, topology.user(&user))
+        let subject = identity
+            .subject()
+            .unwrap_or_else(|| Subject::Internal(TRUSTED_USER.into()));
+        let user = Arc::clone(subject.name());
+        let expires = identity.external().and_then(|it| it.expires);
+        if expires.is_some_and(|at| at <= (self.endpoint.options.clock)()) {
+            return Err(EntryRefusal::NotAllowed.with_text(EXPIRED_TEXT.to_owned()));
+        }
+        let (account, current) = (identity.account(), topology.user(&user));
+        if let (Some(login), Some(now)) = (account, current)
             && now.row.password_hash != login.row.password_hash
         {
             let error = Exception::new(ReplyCode::ConnectionForced, password_changed(&user));
@@ -308,15 +358,18 @@ impl<P> Client<P> {
             let shown = warren_protocol::ShortStr::truncated(wanted);
             return Err(EntryRefusal::NoVhost.with_text(format!("vhost {shown} not found")));
         };
-        limits::check_connection(topology, vhost, &user)
+        limits::check_connection(topology, vhost, &subject)
             .map_err(|error| EntryRefusal::Limit.with(error))?;
-        if !is_trusted && topology.permission(&user, wanted).is_none() {
+        if !is_allowed || (account.is_some() && current.is_none()) {
             let text = format!("access to vhost '{wanted}' refused for user '{user}'");
             return Err(EntryRefusal::NotAllowed.with_text(text));
         }
-        self.is_counted = limits::counts(topology, vhost, &user);
+        self.is_counted = limits::counts(topology, vhost, &subject);
         self.endpoint.open(Principal {
             user,
+            external: identity
+                .external()
+                .map(|it| ExternalAccess::new(it, wanted)),
             vhost: vhost.name().clone(),
             client_id: details.client_id.clone(),
             definitions: topology.version(Store::Replicated),
@@ -347,7 +400,12 @@ impl<P> Client<P> {
         {
             let row = ConnectionRow {
                 vhost: self.endpoint.principal.vhost.to_string(),
-                user: self.endpoint.principal.user.to_string(),
+                user: self
+                    .endpoint
+                    .principal
+                    .account()
+                    .unwrap_or_default()
+                    .to_owned(),
                 channels,
             };
             limits::announce(self.endpoint.id, Some(&row), token, cx.work);
@@ -355,10 +413,62 @@ impl<P> Client<P> {
     }
 }
 
-/// Admits the client to a vhost. A refusal is reported to the authenticator as a failed login.
+/// Admits the client to a vhost, after asking its backend if necessary.
 pub(super) fn enter(
     session: &mut impl Handler,
     vhost: &str,
+    details: Details,
+    cx: &mut StepContext<'_, '_>,
+) -> Result<(), EntryError> {
+    let client = session.client_mut();
+    let authorizer = match client.pending_login().map(|it| &it.stage) {
+        Some(Stage::Authenticated(Identity::External(user))) => user.authorizer().cloned(),
+        _ => None,
+    };
+    let (Some(authorizer), Some(found)) = (authorizer, cx.env.topology.vhost(vhost)) else {
+        return complete_entry(session, vhost, None, details, cx);
+    };
+    let question = Question {
+        client_id: details.client_id.clone(),
+        ..Question::new(found.name(), None)
+    };
+    if let decision @ Some(_) = authorizer.cached(&question) {
+        return complete_entry(session, vhost, decision, details, cx);
+    }
+    if let Some(pending) = client.pending_login() {
+        pending.entry = Some((Arc::clone(&question.vhost), details));
+    }
+    let token = client.endpoint.token(0);
+    cx.work.items.push(Item::Authorize(Box::new(Inquiry {
+        authorizer,
+        question,
+        token,
+    })));
+    Ok(())
+}
+
+/// Takes the backend's decision on the vhost.
+pub(super) fn resume_entry(
+    session: &mut impl Handler,
+    decision: Option<Decision>,
+    cx: &mut StepContext<'_, '_>,
+) {
+    let pending = session.client_mut().pending_login();
+    let Some((vhost, details)) = pending.and_then(|it| it.entry.take()) else {
+        return;
+    };
+    if decision.is_none() {
+        session.fail(external::unavailable(), Cause::Other, cx);
+    } else if let Err(refusal) = complete_entry(session, &vhost, decision, details, cx) {
+        session.entry_refused(&vhost, refusal, cx);
+    }
+}
+
+/// A refusal is reported to the authenticator as a failed login.
+fn complete_entry(
+    session: &mut impl Handler,
+    vhost: &str,
+    decision: Option<Decision>,
     details: Details,
     cx: &mut StepContext<'_, '_>,
 ) -> Result<(), EntryError> {
@@ -367,12 +477,17 @@ pub(super) fn enter(
         return Err(EntryRefusal::NotAllowed.with_text("the client has not logged in".to_owned()));
     };
     let identity = identity.clone();
-    if let Err(refusal) = client.admit(&identity, vhost, details, cx.env.topology) {
-        if let Some((user, it)) = identity.user().zip(client.options.authenticator.as_ref()) {
-            it.note_vhost_denied(user, client.login_source(), vhost, &refusal.error.text);
+    let is_allowed = decision.map_or_else(
+        || identity.may_enter(cx.env.topology, vhost),
+        |it| it.is_allowed,
+    );
+    if let Err(refusal) = client.admit(&identity, (vhost, is_allowed), details, cx.env.topology) {
+        if let Some(it) = identity.user().and(client.options.authenticator.as_ref()) {
+            it.note_vhost_denied(&identity, client.login_source(), vhost, &refusal.error.text);
         }
         return Err(refusal);
     }
+    client.schedule_expiry(cx.now);
     announce_connection(session, cx);
     let client = session.client_mut();
     if !client.is_counted {

@@ -24,6 +24,7 @@ mod operations;
 mod options;
 mod outbox;
 mod pause;
+mod renewal;
 mod steps;
 mod stream_arguments;
 mod subscribe;
@@ -58,8 +59,8 @@ pub use self::options::SessionOptions;
 pub use self::outbox::{BY_REFERENCE_BYTES, Outbox};
 pub use self::steps::ClientSession;
 pub(crate) use self::subscribe::Subscribe;
+pub(crate) use crate::auth::need::Need;
 pub(crate) use crate::endpoint::consumer::deliver::Admission;
-pub(crate) use crate::endpoint::permissions::Need;
 
 /// The RabbitMQ version that the server reports. Clients select features by it.
 pub(crate) const RABBITMQ_VERSION: &str = "4.3.0";

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use warren_cluster_core::rows::Precondition;
 
 use super::Client;
+use crate::auth::subject::Subject;
 use crate::dispatch::work::Item;
 use crate::endpoint::context::StepContext;
 use crate::exception::Exception;
@@ -30,8 +31,7 @@ impl<P> Client<P> {
         channel: u16,
         cx: &mut StepContext<'_, '_>,
     ) -> Started {
-        let principal = &self.endpoint.principal;
-        let user = (!principal.exemptions.is_operator).then(|| Arc::clone(&principal.user));
+        let user = self.endpoint.principal.subject();
         self.start_as(user, (operation, None), channel, cx)
     }
 
@@ -74,7 +74,7 @@ impl<P> Client<P> {
 
     fn start_as(
         &mut self,
-        user: Option<Arc<str>>,
+        user: Option<Subject>,
         (operation, guard): (Operation, Option<Precondition>),
         channel: u16,
         cx: &mut StepContext<'_, '_>,

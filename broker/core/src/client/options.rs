@@ -3,7 +3,8 @@
 use std::sync::{Arc, OnceLock};
 
 use warren_protocol::limits::{
-    CHANNEL_MAX_DEFAULT, FRAME_MAX_BYTES_DEFAULT, HEARTBEAT_SECONDS_DEFAULT,
+    CHANNEL_MAX_DEFAULT, FRAME_MAX_BYTES_BEFORE_TUNE, FRAME_MAX_BYTES_DEFAULT,
+    HEARTBEAT_SECONDS_DEFAULT,
 };
 
 use super::{ChannelLimit, MemoryBudget};
@@ -17,6 +18,8 @@ pub struct SessionOptions {
     pub endpoint: Arc<EndpointOptions>,
     /// The maximum frame size that the server offers, in bytes.
     pub frame_max: u32,
+    /// The maximum frame size during the login, in bytes.
+    pub initial_frame_max: u32,
     /// The maximum number of open channels that the server offers.
     pub channel_max: u16,
     /// The heartbeat interval that the server proposes, in seconds. The client's choice applies. 0
@@ -68,6 +71,7 @@ impl Default for SessionOptions {
         Self {
             endpoint: Arc::default(),
             frame_max: FRAME_MAX_BYTES_DEFAULT,
+            initial_frame_max: FRAME_MAX_BYTES_BEFORE_TUNE,
             channel_max: CHANNEL_MAX_DEFAULT,
             heartbeat: HEARTBEAT_SECONDS_DEFAULT,
             handshake_timeout_ms: 10_000,

@@ -8,7 +8,7 @@ use warren_cluster_core::ids::Instant;
 use super::lifecycle::poll_drain;
 use super::{Handler, Lifecycle as _, Outbox, Phase, SessionInfo, events, gates, info, timers};
 use crate::auth::identity::Identity;
-use crate::auth::{Login, LoginSource};
+use crate::auth::{LoginRequest, LoginSource};
 use crate::dispatch::work::Work;
 use crate::endpoint::Env;
 use crate::endpoint::context::StepContext;
@@ -61,7 +61,7 @@ pub trait ClientSession: Any + Send {
     fn note_paused_read(&mut self, now: Instant);
 
     /// Takes a login that the driver must verify. The driver replies with [`Event::LoggedIn`].
-    fn take_login(&mut self) -> Option<Box<Login>>;
+    fn take_login(&mut self) -> Option<Box<LoginRequest>>;
 
     /// The channel and nonce of every reply consumer, if they have changed since the last call. The
     /// driver updates its [`crate::endpoint::ReplyDirectory`] from them.
@@ -76,6 +76,9 @@ pub trait ClientSession: Any + Send {
 
     /// The client's protocol and address, and its user once the connection is open.
     fn source(&self) -> (LoginSource, Option<&Arc<str>>);
+
+    /// The realm of an external user.
+    fn realm(&self) -> Option<&Arc<str>>;
 
     /// The client's heartbeat and the server's heartbeat.
     fn heartbeats(&self) -> (&'static [u8], &'static [u8]);
@@ -190,8 +193,18 @@ impl<H: Handler> ClientSession for H {
         self.client_mut().heartbeat.received(now);
     }
 
-    fn take_login(&mut self) -> Option<Box<Login>> {
-        self.client_mut().pending_login()?.unchecked.take()
+    fn take_login(&mut self) -> Option<Box<LoginRequest>> {
+        let client = self.client_mut();
+        match client.pending_login() {
+            Some(pending) => pending.unchecked.take(),
+            None => client
+                .endpoint
+                .principal
+                .external
+                .as_mut()?
+                .unchecked
+                .take(),
+        }
     }
 
     fn take_reply_consumers(&mut self) -> Option<Vec<(u16, u64)>> {
@@ -215,6 +228,10 @@ impl<H: Handler> ClientSession for H {
         let client = self.client();
         let user = &client.endpoint.principal.user;
         (client.login_source(), self.is_admitted().then_some(user))
+    }
+
+    fn realm(&self) -> Option<&Arc<str>> {
+        self.client().endpoint.principal.realm()
     }
 
     fn heartbeats(&self) -> (&'static [u8], &'static [u8]) {

@@ -21,6 +21,7 @@ pub(super) fn next(session: &impl Handler) -> Option<Instant> {
     match &client.phase {
         Phase::Open => {
             let own = earliest(client.heartbeat.timeout(), client.trim_at());
+            let own = earliest(own, client.expires_at());
             earliest(earliest(own, client.endpoint.timeout()), session.deadline())
         }
         Phase::Handshake(login) => Some(login.deadline),
@@ -52,6 +53,10 @@ pub(super) fn run(session: &mut impl Handler, cx: &mut StepContext<'_, '_>) {
             // Publishes that were sent before the close are handled first.
             poll_definitions(session, cx);
             poll_drain(session, cx);
+        }
+        Phase::Open if client.expires_at().is_some_and(|at| now >= at) => {
+            session.client_mut().endpoint.requeue_all(cx.work);
+            session.expired(cx);
         }
         Phase::Open => {
             poll_heartbeat(session, cx);

@@ -67,7 +67,7 @@ pub use queue_options::{
 pub use tombstone::Tombstone;
 pub use user::{ARGON_SINCE, HashingAlgorithm, UserKey, UserLimits, UserRow};
 pub use vhost::{VhostKey, VhostLimits, VhostRow};
-pub use web_session::{WEB_SESSIONS_SINCE, WebSessionRow};
+pub use web_session::{EXTERNAL_SESSIONS_SINCE, WEB_SESSIONS_SINCE, WebSessionRow};
 
 /// Kinds of rows. Numbers are never reused.
 pub mod kind {

@@ -16,12 +16,11 @@ use crate::topology::{Topology, Vhost};
 const AUTHOR: &str = "x-mqtt-will-author";
 
 /// Encodes a will that is published `delay` seconds after the end of its connection.
+/// `user` is the internal user whose permissions apply. Without one, the will is not checked again.
 #[must_use]
-pub fn encode(parts: &MessageParts<'_>, delay: u32, user: &str, client_id: &str) -> Will {
+pub fn encode(parts: &MessageParts<'_>, delay: u32, user: Option<&str>, client_id: &str) -> Will {
     let mut message = BytesMut::new();
-    if delay == 0 {
-        parts.encode(&mut message);
-    } else {
+    if let Some(user) = user.filter(|_| delay > 0) {
         let published = Properties::from_raw(parts.properties);
         let mut headers = headers(published);
         while headers.remove(AUTHOR).is_some() {}
@@ -32,6 +31,8 @@ pub fn encode(parts: &MessageParts<'_>, delay: u32, user: &str, client_id: &str)
             ..*parts
         }
         .encode(&mut message);
+    } else {
+        parts.encode(&mut message);
     }
     let message = message.freeze();
     Will { delay, message }

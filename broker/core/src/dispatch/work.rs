@@ -8,6 +8,7 @@ use warren_cluster_core::ids::{NodeId, ShardId};
 use warren_cluster_core::rows::{Transaction, WaitFor};
 
 use super::reply_address::ReplyAddress;
+use crate::auth::external::Inquiry;
 use crate::exception::Exception;
 use crate::ids::{SessionId, Token};
 use crate::message::MessageParts;
@@ -110,6 +111,8 @@ pub enum Item {
         node: NodeId,
         token: Token,
     },
+    /// Asks a backend for a permission. `Event::Authorized` answers it.
+    Authorize(Box<Inquiry>),
     Reply(DirectReply),
     /// An operation's result, for the audit log.
     Ended(Box<Ended>),

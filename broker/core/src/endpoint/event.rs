@@ -9,6 +9,7 @@ use warren_cluster_core::batch::Outcome;
 use warren_cluster_core::rows::{Change, Committed, Version};
 
 use crate::auth::LoginError;
+use crate::auth::external::Decision;
 use crate::auth::identity::Identity;
 use crate::definitions::{UserKey, VhostKey, kind};
 use crate::dispatch::reply_address::ReplyAddress;
@@ -43,6 +44,11 @@ pub enum Event {
     },
     /// The result of the login request from `ClientSession::take_login`.
     LoggedIn(Result<Identity, LoginError>),
+    /// A backend's decision, or `None` if the backend is unavailable.
+    Authorized {
+        token: Token,
+        decision: Option<Decision>,
+    },
     /// Publishers are blocked for this reason (such as "low on memory"), or unblocked if `None`.
     Blocked(Option<Arc<str>>),
     /// The server closes the connection: 320 CONNECTION_FORCED with this text.

@@ -26,10 +26,14 @@ use super::consumer::settle::{SettleBarrier, unknown_tag};
 use super::context::StepContext;
 use super::counters::SessionCounters;
 use super::event::Event;
+use super::external::ExternalAccess;
 use super::permissions::{Exemptions, Principal};
 use super::producer::confirms::ConfirmTracker;
 use super::producer::{Producer, Publish};
 use super::{Endpoint, Env};
+use crate::auth::access::{Access, Resource};
+use crate::auth::need::Need;
+use crate::auth::subject::Subject;
 use crate::definitions::Store;
 use crate::dispatch::work::Work;
 use crate::exception::Exception;
@@ -48,7 +52,7 @@ const CHANNEL: u16 = 1;
 #[derive(Clone, Debug)]
 pub struct InternalLogin {
     /// The user, or `None` for an operator, who needs no permissions.
-    pub user: Option<Arc<str>>,
+    pub user: Option<Subject>,
     pub vhost: Arc<str>,
     /// The session moves messages into a queue, so `CC` headers and interceptors do not apply.
     pub is_move: bool,
@@ -161,8 +165,9 @@ impl InternalSession {
             return Err(Exception::new(ReplyCode::NotFound, text));
         };
         if let Some(user) = &login.user {
-            let of_user = topology
-                .user(user)
+            let of_user = user
+                .account()
+                .and_then(|it| topology.user(it))
                 .and_then(|it| it.row.limits.connections_max);
             // Operators set a limit of 0 to close a vhost or to lock a user out.
             if [vhost.limits().connections_max, of_user].contains(&Some(0)) {
@@ -175,7 +180,17 @@ impl InternalSession {
                 is_operator: login.user.is_none(),
                 is_move: login.is_move,
             },
-            user: login.user.unwrap_or_default(),
+            external: login
+                .user
+                .as_ref()
+                .and_then(Subject::external)
+                .map(|it| ExternalAccess::new(it, &login.vhost)),
+            user: login
+                .user
+                .as_ref()
+                .map(Subject::name)
+                .cloned()
+                .unwrap_or_default(),
             vhost: login.vhost,
             client_id: None,
             definitions: topology.version(Store::Replicated),
@@ -292,7 +307,7 @@ impl InternalSession {
             && !self.endpoint.publisher.is_at_limit()
             && let Some(request) = self.requests.pop_front()
         {
-            if self.must_wait(&request, cx) {
+            if self.awaits_decision(&request, cx) || self.must_wait(&request, cx) {
                 self.requests.push_front(request);
                 break;
             }
@@ -307,6 +322,25 @@ impl InternalSession {
             self.producer.lookups.advance(1);
         }
         Ok(())
+    }
+
+    fn awaits_decision(&mut self, request: &Request, cx: &mut StepContext<'_, '_>) -> bool {
+        let endpoint = &mut self.endpoint;
+        match request {
+            Request::Publish { message, .. } if endpoint.asks_backend() => {
+                let address = (message.exchange.as_bytes(), message.routing_key.as_bytes());
+                endpoint.publish_awaits_decision(
+                    address,
+                    Properties::from_raw(&message.properties),
+                    cx,
+                )
+            }
+            Request::Get { queue } => {
+                let need = Need::Resource(Access::Read, Resource::Queue(queue.as_bytes()));
+                endpoint.awaits_decision(need, cx)
+            }
+            Request::Publish { .. } | Request::Settle(_) => false,
+        }
     }
 
     /// Whether the request has to wait for the end of an alarm, for the lease or for another node.
@@ -431,6 +465,9 @@ impl InternalSession {
                     self.producer.lookups.record(node, requests, is_known);
                     self.awaited = None;
                 }
+            }
+            Event::Authorized { token, decision } => {
+                self.endpoint.take_decision(token, decision, cx.now)?;
             }
             Event::Blocked(Some(reason)) => self.endpoint.raise_alarm(reason),
             Event::Blocked(None) => {

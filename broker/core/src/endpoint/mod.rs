@@ -18,6 +18,7 @@ pub(crate) mod consumer;
 pub(crate) mod context;
 pub mod counters;
 pub mod event;
+pub(crate) mod external;
 pub(crate) mod flow;
 pub mod internal;
 mod options;
@@ -128,7 +129,11 @@ impl Endpoint {
 
     /// Starts to act for an authenticated user.
     pub(crate) fn open(&mut self, principal: Principal) {
-        let publishing = PublisherKey::new(&self.options.shares, &principal.user, &principal.vhost);
+        let user: Arc<str> = match principal.realm() {
+            Some(realm) => format!("{realm}:{}", principal.user).into(),
+            None => Arc::clone(&principal.user),
+        };
+        let publishing = PublisherKey::new(&self.options.shares, &user, &principal.vhost);
         self.publisher.publish_as(publishing);
         self.principal = principal;
     }

@@ -29,8 +29,8 @@ pub struct EndpointOptions {
     pub window: Window,
     /// The quotas on the bytes in flight, which all publishers of the node share.
     pub shares: Arc<PublishQuotas>,
-    /// Reads the wall clock, in milliseconds since 1970. Used for timestamps only, never for
-    /// decisions.
+    /// Reads the wall clock, in milliseconds since 1970. Used only for timestamps, and for the
+    /// expiry of tokens.
     pub clock: fn() -> u64,
 }
 

@@ -11,7 +11,10 @@ use warren_protocol::{Properties, ReplyCode};
 use super::Endpoint;
 use super::context::StepContext;
 use super::event::{Deletion, UserVhosts, password_changed};
+use super::external::ExternalAccess;
 use crate::auth::access::{self, Access, Resource};
+use crate::auth::need::Need;
+use crate::auth::subject::Subject;
 use crate::definitions::QueueKind;
 use crate::exception::{Exception, resource};
 use crate::ids::QueueId;
@@ -21,6 +24,8 @@ use crate::ids::QueueId;
 pub(crate) struct Principal {
     /// The user's name. It is empty for an operator, and no user has the empty name.
     pub(crate) user: Arc<str>,
+    /// With it, `user` need not be the name of an internal user.
+    pub(crate) external: Option<Box<ExternalAccess>>,
     pub(crate) vhost: Arc<str>,
     /// The value of `{client_id}` in topic permissions, if the protocol has client ids.
     pub(crate) client_id: Option<Arc<str>>,
@@ -40,15 +45,34 @@ pub(crate) struct Exemptions {
     pub(crate) is_move: bool,
 }
 
-/// A permission that a request needs.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Need<'a> {
-    Resource(Access, Resource<'a>),
-    Topic {
-        access: Access,
-        exchange: &'a [u8],
-        key: &'a [u8],
-    },
+impl Principal {
+    /// `None` for an operator.
+    pub(crate) fn subject(&self) -> Option<Subject> {
+        match &self.external {
+            _ if self.exemptions.is_operator => None,
+            Some(access) => Some(Subject::External(Arc::clone(&access.user))),
+            None => Some(Subject::Internal(Arc::clone(&self.user))),
+        }
+    }
+
+    pub(crate) fn realm(&self) -> Option<&Arc<str>> {
+        self.external.as_ref()?.user.realm.as_ref()
+    }
+
+    /// The internal user whose limits apply, and whose deletion ends the session.
+    pub(crate) fn account(&self) -> Option<&str> {
+        let has_account = self
+            .external
+            .as_ref()
+            .is_none_or(|it| it.user.account.is_some());
+        has_account.then_some(&*self.user)
+    }
+
+    /// Whether the session's permissions are among these.
+    pub(crate) fn is_affected_by(&self, changed: &UserVhosts) -> bool {
+        self.external_permissions().is_none()
+            && changed.contains(&(Arc::clone(&self.user), Arc::clone(&self.vhost)))
+    }
 }
 
 /// A queue that exists and that the session may read.
@@ -143,13 +167,11 @@ impl Endpoint {
         if principal.exemptions.is_operator {
             return Ok(());
         }
-        access::check(
-            cx.env.topology,
-            &principal.user,
-            &principal.vhost,
-            Access::Read,
-            Resource::Queue(name),
-        )?;
+        let (Principal { user, vhost, .. }, queue) = (principal, Resource::Queue(name));
+        match principal.external_permissions() {
+            Some(external) => external.check(Need::Resource(Access::Read, queue), vhost)?,
+            None => access::check(cx.env.topology, user, vhost, Access::Read, queue)?,
+        }
         let vhost = cx.env.topology.vhost(&principal.vhost);
         if let Some(queue) = vhost.and_then(|vhost| vhost.queue(name)) {
             access::check_not_own(queue)?;
@@ -167,10 +189,11 @@ impl Endpoint {
             return Ok(());
         };
         let user = &self.principal.user;
-        let known = || cx.env.topology.user(user);
         if claimed == **user
-            || self.principal.exemptions.is_operator
-            || known().is_some_and(|it| it.row.has_tag("impersonator"))
+            || self
+                .principal
+                .subject()
+                .is_none_or(|it| it.may_impersonate(cx.env.topology))
         {
             return Ok(());
         }
@@ -192,8 +215,12 @@ impl Endpoint {
             ..
         } = &self.principal;
         let deletion = deletions.iter().find(|it| {
-            let own = if it.is_vhost { vhost } else { user };
-            *own == it.name && *definitions < it.version
+            let own = if it.is_vhost {
+                Some(&**vhost)
+            } else {
+                self.principal.account()
+            };
+            own == Some(&*it.name) && *definitions < it.version
         })?;
         // A password change is reported as the deletion of a user that still exists.
         if !deletion.is_vhost && cx.env.topology.user(user).is_some() {
@@ -203,15 +230,7 @@ impl Endpoint {
     }
 
     /// The holder numbers of the consumers that have lost their read permission, with the errors.
-    pub(crate) fn forbidden_consumers(
-        &self,
-        changed: &UserVhosts,
-        cx: &StepContext<'_, '_>,
-    ) -> Vec<(u32, Exception)> {
-        let Principal { user, vhost, .. } = &self.principal;
-        if !changed.contains(&(Arc::clone(user), Arc::clone(vhost))) {
-            return Vec::new();
-        }
+    pub(crate) fn forbidden_consumers(&self, cx: &StepContext<'_, '_>) -> Vec<(u32, Exception)> {
         let holders = self.holders.iter();
         let consumers = holders.filter(|it| !it.detached && !it.tag.as_bytes().is_empty());
         let forbidden = consumers.filter_map(|it| {

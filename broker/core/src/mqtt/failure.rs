@@ -4,6 +4,7 @@ use warren_protocol::ReplyCode;
 use warren_protocol::mqtt::{self, ConnAck, Packet, Properties, Property, Reason, Status};
 
 use super::MqttSession;
+use crate::auth::external::{EXPIRED_TEXT, UNAVAILABLE_TEXT};
 use crate::client::{Lifecycle as _, Phase};
 use crate::endpoint::context::StepContext;
 use crate::endpoint::event::STOP_TEXT;
@@ -50,6 +51,10 @@ impl From<Exception> for Failure {
             ReplyCode::AccessRefused | ReplyCode::NotAllowed => Reason::NOT_AUTHORIZED,
             ReplyCode::ResourceError => Reason::QUOTA_EXCEEDED,
             ReplyCode::ConnectionForced if error.text == STOP_TEXT => Reason::SERVER_SHUTTING_DOWN,
+            ReplyCode::ConnectionForced if error.text == EXPIRED_TEXT => {
+                Reason::MAXIMUM_CONNECT_TIME
+            }
+            ReplyCode::InternalError if error.text == UNAVAILABLE_TEXT => Reason::SERVER_BUSY,
             ReplyCode::ConnectionForced => Reason::ADMINISTRATIVE_ACTION,
             _ => Reason::IMPLEMENTATION_ERROR,
         };

@@ -10,7 +10,7 @@ use warren_protocol::mqtt::Reason;
 use super::failure::Failure;
 use super::{CHANNEL, MqttSession};
 use crate::auth::LoginError;
-use crate::client::{Cause, Client, Handler, Outgoing, SessionInfo};
+use crate::client::{Cause, Client, EntryError, Handler, Outgoing, SessionInfo};
 use crate::dispatch::publish::ConfirmRun;
 use crate::endpoint::channel_of;
 use crate::endpoint::consumer::Consumers;
@@ -83,6 +83,10 @@ impl Handler for MqttSession {
             handshake.deadline = Some(cx.now.plus_millis(self.client.options.handshake_timeout_ms));
         }
         self.resume(cx);
+    }
+
+    fn entry_refused(&mut self, _: &str, refusal: EntryError, cx: &mut StepContext<'_, '_>) {
+        self.close(&refusal.into(), cx);
     }
 
     fn resume(&mut self, cx: &mut StepContext<'_, '_>) {

@@ -9,8 +9,8 @@ use warren_protocol::mqtt::{ConnAck, Connect, Packet, Properties, Property, Reas
 use super::failure::Failure;
 use super::ownership::PendingWill;
 use super::{MqttSession, MqttTransport};
-use crate::auth::{Login, LoginError};
-use crate::client::{Details, EntryRefusal, Lifecycle as _, Proof};
+use crate::auth::{Login, LoginError, is_token};
+use crate::client::{Details, EntryError, EntryRefusal, Lifecycle as _, Proof};
 use crate::definitions::mqtt::{CLIENT_ID_BYTES_MAX, client_hash};
 use crate::endpoint::context::StepContext;
 use crate::ids::Token;
@@ -69,6 +69,10 @@ impl MqttSession {
             is_id_assigned: connect.client_id.is_empty(),
             ..Handshake::default()
         }));
+        if let Some(handshake) = &self.handshake {
+            self.client
+                .introduce(&handshake.vhost, &self.terms.client_id);
+        }
         self.log_in(proof, cx);
         Ok(())
     }
@@ -147,6 +151,10 @@ impl MqttSession {
                 let (user, password) = (user.to_owned(), password.to_vec());
                 Ok((vhost, Proof::Password(Login { user, password })))
             }
+            (None, Some(token)) if is_token(token) => {
+                let (user, password) = (String::new(), token.to_vec());
+                Ok((None, Proof::Password(Login { user, password })))
+            }
             (None, None) if options.certificate_login && self.client.has_certificate() => {
                 Ok((None, Proof::Certificate))
             }
@@ -185,16 +193,7 @@ impl MqttSession {
                 .into(),
             client_id: Some(Arc::clone(client_id)),
         };
-        self.enter(&vhost, details, cx).map_err(|refusal| {
-            let reason = match refusal.reason {
-                // RabbitMQ reports a missing vhost like this, because it is part of the user name.
-                EntryRefusal::NoVhost => Reason::BAD_CREDENTIALS,
-                EntryRefusal::NotAllowed => Reason::NOT_AUTHORIZED,
-                EntryRefusal::Limit => Reason::QUOTA_EXCEEDED,
-                EntryRefusal::NotUpgraded => Reason::SERVER_UNAVAILABLE,
-            };
-            Failure::new(reason, refusal.error.text)
-        })
+        self.enter(&vhost, details, cx).map_err(Failure::from)
     }
 
     /// Writes CONNACK, and starts the keep-alive timer.
@@ -228,6 +227,19 @@ impl MqttSession {
         }
         self.handshake = None;
         Ok(())
+    }
+}
+
+impl From<EntryError> for Failure {
+    fn from(refusal: EntryError) -> Self {
+        let reason = match refusal.reason {
+            // RabbitMQ reports a missing vhost like this, because it is part of the user name.
+            EntryRefusal::NoVhost => Reason::BAD_CREDENTIALS,
+            EntryRefusal::NotAllowed => Reason::NOT_AUTHORIZED,
+            EntryRefusal::Limit => Reason::QUOTA_EXCEEDED,
+            EntryRefusal::NotUpgraded => Reason::SERVER_UNAVAILABLE,
+        };
+        Self::new(reason, refusal.error.text)
     }
 }
 

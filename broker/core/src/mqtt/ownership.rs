@@ -153,7 +153,10 @@ impl MqttSession {
         let handshake = self.handshake.get_or_insert_default();
         if let Some(will) = &handshake.will {
             let needs = will_needs(&self.options.exchange, &will.converted.key);
-            if !self.client.may_start_request(&needs, cx) {
+            let address = will.converted.address(&self.options);
+            // The routing key differs from the full key if the topic is long.
+            let routed = will_needs(&self.options.exchange, address.routing_key);
+            if !self.client.may_start_request(&[needs, routed].concat(), cx) {
                 return Ok(false);
             }
         }
@@ -205,7 +208,10 @@ impl MqttSession {
         let properties = self.check_message(&will.converted, &will.payload, true, cx)?;
         let address = will.converted.address(&self.options);
         let parts = address.parts(&properties, &will.payload);
-        let user = &self.client.endpoint.principal.user;
+        let principal = &self.client.endpoint.principal;
+        let user = principal
+            .account()
+            .filter(|_| principal.external_permissions().is_none());
         Ok(wills::encode(
             &parts,
             will.delay,
@@ -214,9 +220,11 @@ impl MqttSession {
         ))
     }
 
-    /// Cancels the will and fails if the user may no longer publish it.
+    /// Cancels the will and fails if the user may no longer publish it. A remote backend decides
+    /// only once, because a connection that is ending cannot wait for it.
     pub(super) fn recheck_will(&mut self, cx: &StepContext<'_, '_>) -> Result<(), Failure> {
         if let Some(ownership) = &mut self.ownership
+            && !self.client.endpoint.asks_backend()
             && let Some(key) = ownership.will_key.take()
         {
             for need in will_needs(&self.options.exchange, &key) {

@@ -23,6 +23,15 @@ use crate::endpoint::producer::confirms::Confirm;
 use crate::message;
 use crate::shard::mqtt::INCOMING_MAX;
 
+/// The permission for the whole topic, which may be longer than a routing key.
+fn topic_need<'a>(exchange: &'a str, converted: &'a Buffers) -> Need<'a> {
+    Need::Topic {
+        access: Access::Write,
+        exchange: exchange.as_bytes(),
+        key: &converted.key,
+    }
+}
+
 impl MqttSession {
     #[inline]
     pub(super) fn handle_publish(
@@ -92,6 +101,13 @@ impl MqttSession {
         {
             return Ok(Handled::Later);
         }
+        if buffers.has_long_key()
+            && !self
+                .client
+                .may_start_request(&[topic_need(&self.options.exchange, buffers)], cx)
+        {
+            return Ok(Handled::Later);
+        }
         let Some(route) = self.choose_route(publish) else {
             return Ok(Handled::Later);
         };
@@ -137,11 +153,7 @@ impl MqttSession {
         cx: &mut StepContext<'_, '_>,
     ) -> Result<Cow<'b, [u8]>, Failure> {
         if converted.has_long_key() {
-            let need = Need::Topic {
-                access: Access::Write,
-                exchange: self.options.exchange.as_bytes(),
-                key: &converted.key,
-            };
+            let need = topic_need(&self.options.exchange, converted);
             self.client.check(need, cx)?;
         }
         let (endpoint, address) = (&mut self.client.endpoint, converted.address(&self.options));

@@ -43,6 +43,7 @@ use warren_cluster_core::ids::{NodeId, ShardId, Term};
 use warren_cluster_core::inbox::{Corruption, Inbox, Input, Outputs};
 use warren_cluster_core::rows::{Change, Version};
 
+use crate::auth::external::Inquiry;
 use crate::definitions::NodeIncarnation;
 use crate::discards::Discard;
 use crate::dispatch::work::{DirectReply, Ended, Item, Ticket};
@@ -167,6 +168,7 @@ pub enum Destination {
     /// A session of this node.
     Session(DirectReply),
     Audit(Box<Ended>),
+    Backend(Box<Inquiry>),
 }
 
 /// Determines the receiver of a work item from a session of this node.
@@ -200,6 +202,7 @@ pub fn destination_of(session: SessionId, item: Item) -> Destination {
             node,
             ticket: Ticket::of(session, token),
         },
+        Item::Authorize(inquiry) => return Destination::Backend(inquiry),
         Item::Ended(ended) => return Destination::Audit(ended),
         Item::Reply(reply) => {
             let to = reply.address.session.node();

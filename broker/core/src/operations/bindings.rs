@@ -13,7 +13,8 @@ use warren_protocol::ReplyCode;
 
 use super::removal::Removal;
 use super::{Next, Stage, Step};
-use crate::auth::access::{self, Access, AccessCache, Resource};
+use crate::auth::access::{self, Access, Resource};
+use crate::auth::need::Need;
 use crate::definitions::changes::BindingEnd;
 use crate::definitions::{
     Bind, BindingKey, DestinationKind, ExchangeKind, OwnQueue, QueueKind, Store, changes,
@@ -182,16 +183,12 @@ impl Step<'_, '_> {
         self.require(Access::Read, Resource::Exchange(&source))?;
         let exchange = self.vhost()?.exchange(&source);
         let is_topic = |exchange: &Arc<Exchange>| exchange.row.routes_as() == ExchangeKind::Topic;
-        if let Some(user) = &self.actor.user
-            && exchange.is_some_and(is_topic)
-        {
-            let mut cache = AccessCache::new(Arc::clone(user), Arc::clone(&self.actor.vhost));
-            cache.check_topic(
-                self.context.topology,
-                Access::Read,
-                &source,
-                &bind.routing_key,
-            )?;
+        if exchange.is_some_and(is_topic) {
+            self.require_need(Need::Topic {
+                access: Access::Read,
+                exchange: &source,
+                key: &bind.routing_key,
+            })?;
         }
         Ok(Names {
             source,

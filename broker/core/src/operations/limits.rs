@@ -8,6 +8,7 @@ use warren_cluster_core::rows::{Precondition, Transaction, Write};
 use warren_protocol::ReplyCode;
 
 use super::Refusal;
+use crate::auth::subject::Subject;
 use crate::definitions::{
     ConnectionRow, OPTIONS_SINCE, ParameterKey, ParameterRow, Store, VhostKey, VhostLimits,
 };
@@ -72,8 +73,12 @@ pub fn write(vhost: &str, limits: VhostLimits) -> Write {
 ///
 /// # Errors
 /// 530 if the vhost or the user has reached its limit.
-pub fn check_connection(topology: &Topology, vhost: &Vhost, user: &str) -> Result<(), Exception> {
-    let name = vhost.name();
+pub fn check_connection(
+    topology: &Topology,
+    vhost: &Vhost,
+    subject: &Subject,
+) -> Result<(), Exception> {
+    let (name, user) = (vhost.name(), subject.name());
     if let Some(limit) = vhost.limits().connections_max
         && topology.open_in_vhost(name).connections >= limit
     {
@@ -83,7 +88,10 @@ pub fn check_connection(topology: &Topology, vhost: &Vhost, user: &str) -> Resul
         );
         return Err(Exception::new(ReplyCode::NotAllowed, text));
     }
-    let limits = topology.user(user).map(|user| user.row.limits);
+    let limits = subject
+        .account()
+        .and_then(|it| topology.user(it))
+        .map(|user| user.row.limits);
     if let Some(limit) = limits.and_then(|limits| limits.connections_max)
         && topology.open_of_user(user).connections >= limit
     {
@@ -121,8 +129,11 @@ pub fn check_channel(
 
 /// Whether any limit applies to a connection, so that it must be counted.
 #[must_use]
-pub fn counts(topology: &Topology, vhost: &Vhost, user: &str) -> bool {
-    let limits = topology.user(user).map(|user| user.row.limits);
+pub fn counts(topology: &Topology, vhost: &Vhost, subject: &Subject) -> bool {
+    let limits = subject
+        .account()
+        .and_then(|it| topology.user(it))
+        .map(|user| user.row.limits);
     let of_user =
         limits.is_some_and(|it| it.connections_max.is_some() || it.channels_max.is_some());
     topology.cluster_version() >= OPTIONS_SINCE

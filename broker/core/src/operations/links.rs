@@ -121,7 +121,7 @@ fn check_uris(
     };
     let local = uris.iter().filter(|it| it.address.is_none());
     let mut targets = local.map(|it| it.vhost.as_deref().unwrap_or(default));
-    match targets.find(|it| topology.permission(user, it).is_none()) {
+    match targets.find(|it| !setter.may_enter(topology, it)) {
         Some(target) => Err(format!("user '{user}' has no access to vhost '{target}'")),
         None => Ok(()),
     }

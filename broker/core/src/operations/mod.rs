@@ -18,6 +18,7 @@ pub mod mqtt_leftovers;
 pub mod mutes;
 pub mod orphans;
 pub mod parameters;
+mod permissions;
 pub mod policies;
 mod queues;
 mod removal;
@@ -32,7 +33,7 @@ mod tests;
 use warren_cluster_core::rows::{Committed, Precondition};
 use warren_protocol::ReplyCode;
 
-use crate::auth::access::{self, Access, Resource};
+use self::permissions::{Decided, Undecided};
 pub use crate::definitions::NodeIncarnation;
 use crate::definitions::shard_choice::QueueShards;
 use crate::definitions::{IncarnationRow, Store, decode_check};
@@ -77,12 +78,15 @@ pub struct Control {
     closed: Option<QueueId>,
     /// A further precondition for the replicated rows that each try writes first.
     guard: Option<Precondition>,
+    decided: Decided,
     stage: Stage,
 }
 
 /// The response that an operation is waiting for.
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Stage {
+    /// A backend's decision. The next step reuses `random`, so that it generates the same name.
+    Authorizing { random: u64 },
     /// The commit of a new object's rows. After a conflict, the operation restarts.
     Writing(Answer),
     /// The commit of a binding to an auto-delete exchange.
@@ -115,6 +119,8 @@ enum Next {
 struct Step<'a, 's> {
     context: &'a OperationContext<'s>,
     actor: &'a Actor,
+    decided: &'a Decided,
+    undecided: Undecided,
     token: Token,
     work: &'a mut Work,
 }
@@ -148,6 +154,7 @@ impl Control {
             token,
             tries: 0,
             closed: None,
+            decided: Decided::new(),
             stage: Stage::AwaitingLeader,
         };
         control.begin(context, work)
@@ -194,8 +201,13 @@ impl Control {
                 | Stage::Recalling,
                 Response::Reply(reply),
             ) => self.replied(reply, context, work),
+            (&Stage::Authorizing { random }, Response::Authorized(decision)) => {
+                self.authorized(decision, &OperationContext { random, ..*context }, work)
+            }
             // The response belongs to another request.
-            (_, Response::Committed(_) | Response::Reply(_)) => Progress::Waiting(self),
+            (_, Response::Committed(_) | Response::Reply(_) | Response::Authorized(_)) => {
+                Progress::Waiting(self)
+            }
         }
     }
 
@@ -207,6 +219,8 @@ impl Control {
         Step {
             context,
             actor: &self.actor,
+            decided: &self.decided,
+            undecided: Undecided::new(),
             token: self.token,
             work,
         }
@@ -239,6 +253,10 @@ impl Control {
             Operation::DeclareMqttStores => step.declare_mqtt_stores(),
             Operation::FenceQueue(id) => Ok(step.fence_queue(*id)),
         };
+        if let Some(inquiry) = step.undecided.take().filter(|_| next.is_err()) {
+            work.items.truncate(earlier);
+            return self.ask(inquiry, context.random, work);
+        }
         for item in &mut work.items[earlier..] {
             if let Item::Transact {
                 shard, transaction, ..
@@ -321,7 +339,8 @@ impl Control {
             Stage::Closing { queue } => step.closed(*queue, &self.operation, &reply),
             Stage::AwaitingLeader => step.answered(&self.operation, reply),
             Stage::Recalling => Ok(Next::Done(Answer::Done)),
-            Stage::Writing(_)
+            Stage::Authorizing { .. }
+            | Stage::Writing(_)
             | Stage::Binding
             | Stage::Keeping
             | Stage::Removing(_)
@@ -384,28 +403,6 @@ impl Step<'_, '_> {
         };
         self.work.transact(shard, transaction, Some(self.token));
         true
-    }
-
-    /// Checks one permission of the actor.
-    fn require(&self, access: Access, resource: Resource<'_>) -> Result<(), Exception> {
-        let Actor { vhost, .. } = self.actor;
-        match &self.actor.user {
-            Some(user) => access::check(self.context.topology, user, vhost, access, resource),
-            None => Ok(()),
-        }
-    }
-
-    /// Checks that the actor has any permission for the resource. A refusal names `configure`.
-    fn require_any(&self, resource: Resource<'_>) -> Result<(), Exception> {
-        let refused = self.require(Access::Configure, resource);
-        if refused.is_err()
-            && [Access::Write, Access::Read]
-                .into_iter()
-                .any(|access| self.require(access, resource).is_ok())
-        {
-            return Ok(());
-        }
-        refused
     }
 
     /// The precondition that this node's incarnation has not ended, for an object that ends with

@@ -5,6 +5,8 @@ use std::sync::Arc;
 
 use warren_cluster_core::rows::Committed;
 
+use crate::auth::external::Decision;
+use crate::auth::subject::Subject;
 use crate::definitions::{Bind, DeclareExchange, DeclareQueue};
 use crate::dispatch::work::Ended;
 use crate::exception::Exception;
@@ -16,7 +18,7 @@ use crate::shard::stream::{StreamAnswer, StreamRequest};
 #[derive(Clone, Debug)]
 pub struct Actor {
     /// The user, or `None` for the cluster's operators, who have all permissions.
-    pub user: Option<Arc<str>>,
+    pub user: Option<Subject>,
     pub vhost: Arc<str>,
     /// The connection that exclusive queues belong to; `None` for the HTTP API and imports.
     pub session: Option<SessionId>,
@@ -127,4 +129,6 @@ pub enum Response {
     /// The node could not take the transaction (it is stopping, or its log is full).
     NotCommitted,
     Reply(Reply),
+    /// A backend's decision, or `None` if the backend is unavailable.
+    Authorized(Option<Decision>),
 }

@@ -8,6 +8,7 @@ use warren_cluster_core::rows::{Rows, Transaction, Write};
 use warren_protocol::{FieldTable, FieldValue, ReplyCode, ShortString};
 
 use super::*;
+use crate::auth::subject::Subject;
 use crate::definitions::{
     Bind, DeclareExchange, DeclareQueue, DestinationKind, ExchangeKind, ExchangeRow, OPTIONS_SINCE,
     PermissionKey, PermissionRow, Store, UserKey, UserRow, VhostKey, VhostRow, changes,
@@ -79,7 +80,7 @@ impl World {
     /// Runs an operation to its end.
     fn run(&mut self, session: u64, operation: Operation) -> Result<Answer, Exception> {
         let actor = Actor {
-            user: Some(Arc::from("u")),
+            user: Some(Subject::Internal("u".into())),
             vhost: Arc::from("/"),
             // Session 0 stands for a request of an operator, without a session.
             session: (session != 0).then_some(SessionId(session)),
@@ -125,6 +126,7 @@ impl World {
                     self.asked.push(input);
                 }
                 Item::Ended(_) => {}
+                Item::Authorize(_) => panic!("internal users need no backend"),
                 Item::Propose { .. } | Item::FetchRows { .. } | Item::Reply(_) => {
                     panic!("operations publish nothing")
                 }
@@ -548,7 +550,7 @@ fn redeclare_needs_no_permission_on_the_alternate_exchange() {
 fn declare_that_loses_a_race_is_retried_against_the_new_queue() {
     let mut world = World::new();
     let actor = Actor {
-        user: Some(Arc::from("u")),
+        user: Some(Subject::Internal("u".into())),
         vhost: Arc::from("/"),
         session: None,
     };
@@ -592,7 +594,7 @@ fn concurrent_deletes_both_succeed() {
     let mut world = World::new();
     declared(world.run(1, queue("q", true, false)));
     let actor = Actor {
-        user: Some(Arc::from("u")),
+        user: Some(Subject::Internal("u".into())),
         vhost: Arc::from("/"),
         session: Some(SessionId(2)),
     };
@@ -647,7 +649,7 @@ fn declares_again(gone: &Reply) {
     declared(world.run(1, queue("q", true, false)));
     let old = world.vhost().queue(b"q").expect("declared").id();
     let actor = Actor {
-        user: Some(Arc::from("u")),
+        user: Some(Subject::Internal("u".into())),
         vhost: Arc::from("/"),
         session: Some(SessionId(2)),
     };

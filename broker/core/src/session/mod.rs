@@ -19,7 +19,7 @@ pub(crate) mod tests;
 
 use warren_cluster_core::batch::Outcome;
 use warren_protocol::frame::HEARTBEAT;
-use warren_protocol::limits::FRAME_MAX_BYTES_BEFORE_TUNE;
+use warren_protocol::methods::ConnectionUpdateSecretOk;
 
 use self::channel::Channel;
 use self::channel::table::ChannelTable;
@@ -29,7 +29,7 @@ use self::connection::{ConnectionState, WireState};
 use self::fault::Fault;
 use self::publish::publish_fault;
 use crate::auth::LoginError;
-use crate::client::{Cause, Client, Handler, Lifecycle as _, Outgoing, SessionInfo};
+use crate::client::{Cause, Client, EntryError, Handler, Lifecycle as _, Outgoing, SessionInfo};
 use crate::dispatch::publish::ConfirmRun;
 use crate::endpoint::consumer::Consumers;
 use crate::endpoint::context::StepContext;
@@ -52,7 +52,7 @@ pub(crate) struct Session {
 impl Session {
     pub(crate) fn new(client: Client) -> Self {
         let wire = WireState {
-            frame_max: FRAME_MAX_BYTES_BEFORE_TUNE,
+            frame_max: client.options.initial_frame_max,
             channel_max: client.options.channel_max,
             ..WireState::default()
         };
@@ -107,6 +107,17 @@ impl Handler for Session {
 
     fn entered(&mut self, _cx: &mut StepContext<'_, '_>) {
         self.complete_handshake();
+    }
+
+    fn entry_refused(&mut self, _: &str, refusal: EntryError, cx: &mut StepContext<'_, '_>) {
+        self.fail_on(0, &Fault::from(refusal.error).of((10, 40)), cx);
+    }
+
+    fn renewed(&mut self, result: Result<(), Exception>, cx: &mut StepContext<'_, '_>) {
+        match result {
+            Ok(()) => ConnectionUpdateSecretOk.encode_frame(0, self.conn.out()),
+            Err(error) => self.fail_on(0, &Fault::from(error).of((10, 70)), cx),
+        }
     }
 
     fn operation_done(

@@ -7,7 +7,7 @@ use warren_protocol::preamble;
 
 use super::Session;
 use crate::auth::identity::Identity;
-use crate::auth::{Login, LoginSource};
+use crate::auth::{LoginRequest, LoginSource};
 use crate::client::{Client, ClientSession, Outbox, SessionInfo};
 use crate::dispatch::work::Work;
 use crate::endpoint::Env;
@@ -80,7 +80,7 @@ impl ClientSession for AmqpSession {
         fn outbox() -> &mut Outbox;
         fn trust(identity: Identity);
         fn note_paused_read(now: Instant);
-        fn take_login() -> Option<Box<Login>>;
+        fn take_login() -> Option<Box<LoginRequest>>;
         fn take_reply_consumers() -> Option<Vec<(u16, u64)>>;
         fn take_counters() -> SessionCounters;
     }
@@ -89,6 +89,7 @@ impl ClientSession for AmqpSession {
         fn id() -> SessionId;
         fn info() -> SessionInfo;
         fn source() -> (LoginSource, Option<&Arc<str>>);
+        fn realm() -> Option<&Arc<str>>;
         fn heartbeats() -> (&'static [u8], &'static [u8]);
         fn timeout() -> Option<Instant>;
         fn has_timed_work() -> bool;

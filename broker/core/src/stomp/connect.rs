@@ -7,8 +7,8 @@ use warren_protocol::stomp::{self, Head, HeadWriter, Version};
 use super::StompSession;
 use super::error::{Error, VERSIONS, shown};
 use crate::auth::sasl::Mechanism;
-use crate::auth::{Login, LoginError};
-use crate::client::{Details, EntryRefusal, Lifecycle as _, Proof, RABBITMQ_VERSION};
+use crate::auth::{Login, LoginError, is_token, shown_name};
+use crate::client::{Details, EntryError, EntryRefusal, Lifecycle as _, Proof, RABBITMQ_VERSION};
 use crate::endpoint::context::StepContext;
 
 /// The shortest heartbeat interval that the server agrees to, as in RabbitMQ.
@@ -50,7 +50,10 @@ impl StompSession {
             let value = head.get(name).filter(|it| !it.is_empty())?;
             Some(String::from_utf8_lossy(value).into_owned())
         };
-        let login = text("login").map(|user| Login {
+        // A token names its user itself.
+        let has_token = head.get("passcode").is_some_and(is_token);
+        let user = text("login").or_else(|| has_token.then(String::new));
+        let login = user.map(|user| Login {
             user,
             password: head.get("passcode").unwrap_or_default().to_vec(),
         });
@@ -71,7 +74,7 @@ impl StompSession {
     ) {
         let options = &self.options;
         let claimed = match &login {
-            Some(login) => format!("user '{}'", shown(login.user.as_bytes())),
+            Some(login) => format!("user '{}'", shown(shown_name(&login.user).as_bytes())),
             None => "a client without a 'login' header".to_owned(),
         };
         let is_certified = options.certificate_login && self.client.has_certificate();
@@ -112,14 +115,8 @@ impl StompSession {
             client_id: None,
         };
         let vhost = std::mem::take(&mut connecting.vhost);
-        self.enter(&vhost, details, cx).map_err(|refusal| {
-            refused(match refusal.reason {
-                EntryRefusal::NoVhost | EntryRefusal::NotAllowed => {
-                    format!("Virtual host '{}' access denied", shown(vhost.as_bytes()))
-                }
-                EntryRefusal::Limit | EntryRefusal::NotUpgraded => refusal.error.text,
-            })
-        })
+        self.enter(&vhost, details, cx)
+            .map_err(|refusal| entry_error(&vhost, refusal))
     }
 
     pub(super) fn answer_connect(&mut self, now: Instant) {
@@ -144,6 +141,16 @@ impl StompSession {
             .number(theirs);
         frame.name("version").text(self.version.name()).body(&[]);
     }
+}
+
+pub(super) fn entry_error(vhost: &str, refusal: EntryError) -> Error {
+    let detail = match refusal.reason {
+        EntryRefusal::NoVhost | EntryRefusal::NotAllowed => {
+            format!("Virtual host '{}' access denied", shown(vhost.as_bytes()))
+        }
+        EntryRefusal::Limit | EntryRefusal::NotUpgraded => refusal.error.text,
+    };
+    Error::new("Bad CONNECT", detail)
 }
 
 /// The intervals of the server and of the client, for the client's `heart-beat` header.

@@ -32,7 +32,9 @@ use self::receipts::Receipts;
 use self::subscribe::Subscription;
 use self::transaction::Transaction;
 use crate::auth::LoginError;
-use crate::client::{Cause, Channel, Client, Handler, Lifecycle as _, Outgoing, SessionInfo};
+use crate::client::{
+    Cause, Channel, Client, EntryError, Handler, Lifecycle as _, Outgoing, SessionInfo,
+};
 use crate::dispatch::publish::ConfirmRun;
 use crate::endpoint::consumer::Consumers;
 use crate::endpoint::consumer::settle::SettleBarrier;
@@ -149,6 +151,10 @@ impl Handler for StompSession {
 
     fn entered(&mut self, cx: &mut StepContext<'_, '_>) {
         self.answer_connect(cx.now);
+    }
+
+    fn entry_refused(&mut self, vhost: &str, refusal: EntryError, cx: &mut StepContext<'_, '_>) {
+        self.refuse(&connect::entry_error(vhost, refusal), None, cx);
     }
 
     fn operation_done(

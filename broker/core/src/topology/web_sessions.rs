@@ -33,7 +33,8 @@ impl Topology {
 
     fn is_valid_session(&self, session: &WebSessionRow, now: Time) -> bool {
         let user = self.user(&session.user);
-        now < session.expires && user.is_some_and(|it| it.version == session.user_version)
+        let is_unchanged = user.is_some_and(|it| it.version == session.user_version);
+        now < session.expires && (is_unchanged || session.sealed.is_some())
     }
 
     /// The session whose token has this digest, if it is still valid.
@@ -43,7 +44,7 @@ impl Topology {
         self.is_valid_session(session, now).then_some(session)
     }
 
-    /// The valid sessions of a user with their digests, newest first.
+    /// The valid sessions of all users of this name, with their digests, newest first.
     #[must_use]
     pub fn web_sessions_of(&self, user: &str, now: Time) -> Vec<(&Bytes, &Arc<WebSessionRow>)> {
         let all = self.indexes.web_sessions.iter();
@@ -62,6 +63,7 @@ impl Topology {
         let all = self.indexes.web_sessions.iter();
         let ended = all.filter(|(_, it)| !self.is_valid_session(it, now));
         let deleted = own
+            .filter(|(_, it)| it.realm == session.realm)
             .skip(SESSIONS_PER_USER - 1)
             .chain(ended)
             .take(DELETIONS_MAX);
@@ -94,6 +96,8 @@ mod tests {
             address: "::1".into(),
             created: Time(at.into()),
             expires: Time(u64::from(at) + 100),
+            realm: None,
+            sealed: None,
         };
         for write in world.topology.open_web_session(&[at], &session).writes {
             match write {

@@ -84,10 +84,7 @@ async fn logout(_: Call) -> Answer {
 }
 
 fn shown(identity: &Identity) -> Value {
-    let tags = match identity {
-        Identity::User(user) => user.row.tags.as_slice(),
-        Identity::Operator => &[],
-    };
+    let (tags, is_internal) = (identity.tags(), identity.realm().is_none());
     let name = identity.user().map(|name| &**name);
-    json!({ "name": name, "tags": tags, "is_internal_user": true })
+    json!({ "name": name, "tags": tags, "is_internal_user": is_internal })
 }

@@ -89,13 +89,23 @@ pub(super) fn routes() -> Vec<Route> {
 /// otherwise only its own. The path's `{vhost}` narrows them further.
 pub(super) fn visible(call: &Call) -> Result<impl Fn(&Connection) -> bool + use<>, Error> {
     let vhost = call.segment("vhost").map(|_| call.vhost()).transpose()?;
-    let own = (!call.caller.may(Privilege::Monitoring)).then(|| call.caller.name().to_owned());
+    let is_permitted = permitted(&call.caller, Privilege::Monitoring);
     Ok(move |connection: &Connection| {
         vhost
             .as_ref()
             .is_none_or(|it| **it.name() == connection.vhost)
-            && own.as_ref().is_none_or(|it| *it == connection.user)
+            && is_permitted(connection)
     })
+}
+
+/// A filter that passes only the caller's own connections, unless the caller has `right`.
+fn permitted(caller: &Caller, right: Privilege) -> impl Fn(&Connection) -> bool + use<> {
+    let owner = (!caller.may(right)).then(|| caller.clone());
+    move |it: &Connection| {
+        owner
+            .as_ref()
+            .is_none_or(|owner| owner.is(&it.user, it.realm.as_deref()))
+    }
 }
 
 /// Finds a connection by name. It must be the caller's own, unless the caller has `right`.
@@ -109,7 +119,7 @@ pub(super) fn find(
         .connections()
         .find(|(_, it)| it.name.as_bytes() == name);
     let (_, connection) = found.ok_or_else(Error::not_found)?;
-    if connection.user != caller.name() && !caller.may(right) {
+    if !permitted(caller, right)(connection) {
         return Err(Error::not_authorised(
             "User not authorised to access object",
         ));
@@ -159,8 +169,11 @@ async fn of_user(call: Call) -> Answer {
         call.broker.view(ViewScope::CONNECTIONS).await,
         call.text("user")?.to_owned(),
     );
+    let is_permitted = permitted(&call.caller, Privilege::Monitoring);
     list(&call, move || {
-        let own = view.connections().filter(|(_, it)| it.user == user);
+        let own = view
+            .connections()
+            .filter(|(_, it)| it.user == user && is_permitted(it));
         let rows = own.map(|(node, it)| {
             json!({ "name": it.name, "node": node.name, "vhost": it.vhost, "user": it.user })
         });
@@ -184,8 +197,11 @@ async fn close_of_user(call: Call) -> Answer {
         call.text("user")?.to_owned(),
     );
     let are_all = view.has_all_connections();
+    let is_permitted = permitted(&call.caller, Privilege::Administration);
     let finding = blocking(move || {
-        let own = view.connections().filter(|(_, it)| it.user == user);
+        let own = view
+            .connections()
+            .filter(|(_, it)| it.user == user && is_permitted(it));
         Vec::from_iter(own.map(|(_, it)| Arc::clone(it)))
     });
     let answer = close(&call, &finding.await?).await?;

@@ -11,6 +11,7 @@ use warren_broker_core::topology::Topology;
 use crate::answer::{self, Answer};
 use crate::call::Call;
 use crate::error::Error;
+use crate::guard;
 use crate::list::list;
 use crate::route::Needs::{Administrator, Management, OwnOr};
 use crate::route::Schema::{Integer, Map, Object, Text};
@@ -56,6 +57,9 @@ async fn of_vhosts(call: Call) -> Answer {
 }
 
 async fn of_users(call: Call) -> Answer {
+    if !call.caller.has_account() {
+        guard::require_of(&call, Privilege::Monitoring)?;
+    }
     let only = call.segment("user").map(|_| call.user()).transpose()?;
     let topology = call.topology();
     let rows = move || {

@@ -116,7 +116,7 @@ pub(super) async fn large_permit(bytes: usize) -> Result<Option<SemaphorePermit<
 
 pub(super) fn caller(call: &Call) -> Result<Caller, Error> {
     Ok(Caller {
-        user: Some(call.caller.name().into()),
+        user: Some(call.subject()?),
         vhost: call.vhost()?.name().clone(),
         address: call.caller.address,
     })

@@ -36,6 +36,7 @@ mod queue_discards;
 mod queue_lists;
 mod search;
 mod sessions;
+mod sign_on;
 mod streams;
 mod unsupported;
 mod users;
@@ -76,6 +77,7 @@ pub fn all() -> &'static [Route] {
             definitions::routes,
             features::routes,
             sessions::routes,
+            sign_on::routes,
             problems::routes,
             mutes::routes,
             annotations::routes,

@@ -104,7 +104,7 @@ fn describe(call: &Call, figures: &Figures) -> Result<Value, Error> {
     } else {
         let own = || {
             view.connections()
-                .filter(|(_, it)| it.user == call.caller.name())
+                .filter(|(_, it)| call.caller.is(&it.user, it.realm.as_deref()))
         };
         let channels: usize = own().map(|(_, it)| it.channels.len()).sum();
         overview["object_totals"]["connections"] = own().count().into();

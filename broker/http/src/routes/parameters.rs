@@ -95,14 +95,14 @@ fn link_key(call: &Call) -> Result<Option<(&str, Component, &str)>, Error> {
 async fn all(call: Call) -> Answer {
     let (vhosts, has_limits) = (call.vhosts()?, names_limits(&call));
     let component = call.segment("component").map(<[u8]>::to_vec);
-    let (topology, user) = (call.topology(), call.caller.name().to_owned());
+    let (topology, caller) = (call.topology(), call.caller.clone());
     let is_administrator = call.caller.may(Privilege::Administration);
     let rows = move || {
         let mut rows = Vec::new();
         for vhost in &vhosts {
             rows.extend(shown(vhost).filter(|_| has_limits));
             // URIs contain passwords, which the monitoring tag alone must not reveal.
-            if is_administrator || topology.permission(&user, vhost.name()).is_some() {
+            if is_administrator || caller.may_enter(&topology, vhost.name()) {
                 let links = vhost.link_parameters().iter().filter(|it| {
                     let name = it.component.name().as_bytes();
                     component.as_ref().is_none_or(|wanted| wanted == name)

@@ -6,12 +6,14 @@ use axum::http::{StatusCode, header};
 use axum::response::IntoResponse as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bytes::Bytes;
+use warren_backends::sealed::Credentials;
 use warren_broker_core::auth::Login;
 use warren_broker_core::auth::identity::{Identity, Privilege};
-use warren_broker_core::definitions::{WEB_SESSIONS_SINCE, WebSessionRow};
-use warren_broker_core::topology::User;
+use warren_broker_core::definitions::{EXTERNAL_SESSIONS_SINCE, WEB_SESSIONS_SINCE, WebSessionRow};
+use warren_broker_core::operations::Refusal;
 use warren_cluster_core::ids::Time;
-use warren_cluster_core::rows::{Transaction, Write};
+use warren_cluster_core::rows::{Precondition, Transaction, Version, Write};
 use warren_runtime::audit::{self, Event};
 use warren_runtime::broker::random_salt;
 
@@ -28,10 +30,12 @@ use crate::{browser, guard};
 const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 
 described! {
-    struct CurrentSession {
+    pub(super) struct CurrentSession {
         name: String,
         tags: Vec<String>,
         expires_at: Option<u64>,
+        realm: Option<String>,
+        renew_in_ms: Option<u64>,
     }
 
     struct LoginSession {
@@ -40,6 +44,7 @@ described! {
         created_at: u64,
         expires_at: u64,
         current: bool,
+        realm: Option<String>,
     }
 }
 
@@ -66,29 +71,59 @@ async fn log_in(call: Call) -> Answer {
         .fields()
         .await?
         .required_texts(["username", "password"])?;
-    let password = password.into_bytes();
-    let is_fresh = call.broker.await_fresh_definitions().await;
-    let Identity::User(user) = guard::log_in(&call, &Login { user, password }).await? else {
-        return Err(guard::wrong_credentials());
+    let login = Login {
+        user: user.clone(),
+        password: password.clone().into_bytes(),
     };
+    let is_fresh = call.broker.await_fresh_definitions().await;
+    let identity = guard::log_in(&call, &login).await?;
     if !is_fresh {
         return Err(not_stored("this node cannot reach a majority"));
     }
-    if call.topology().cluster_version() < WEB_SESSIONS_SINCE {
-        return Err(not_stored("not all nodes have been upgraded"));
-    }
-    let (created, seconds) = (
-        call.now(),
-        call.broker.config().browser.session_minutes * 60,
-    );
-    let session = WebSessionRow {
-        user: user.name.to_string(),
-        user_version: user.version,
+    open(&call, &identity, &Credentials::Password { user, password }).await
+}
+
+/// 256 random bits, as text.
+pub(super) fn random_token() -> String {
+    URL_SAFE_NO_PAD.encode([random_salt(), random_salt()].concat())
+}
+
+fn lifetime_ms(call: &Call) -> u64 {
+    call.broker.config().browser.session_minutes * 60_000
+}
+
+/// Only the row of an external user has the credentials.
+fn row(
+    call: &Call,
+    identity: &Identity,
+    (credentials, token): (&Credentials, &[u8]),
+    created: Time,
+) -> WebSessionRow {
+    let expires = identity
+        .external()
+        .and_then(|it| it.expires)
+        .unwrap_or(u64::MAX);
+    WebSessionRow {
+        user: identity.user().map(ToString::to_string).unwrap_or_default(),
+        user_version: identity.account().map_or(Version(0), |it| it.version),
         address: call.caller.address.ip().to_canonical().to_string(),
         created,
-        expires: Time(created.0 + seconds * 1000),
-    };
-    let token = URL_SAFE_NO_PAD.encode([random_salt(), random_salt()].concat());
+        expires: Time(expires.min(created.0 + lifetime_ms(call))),
+        realm: identity.realm().map(ToString::to_string),
+        sealed: identity.external().map(|_| credentials.seal(token)),
+    }
+}
+
+/// Stores a session, and responds with its cookie.
+pub(super) async fn open(call: &Call, identity: &Identity, credentials: &Credentials) -> Answer {
+    let since = identity
+        .external()
+        .map_or(WEB_SESSIONS_SINCE, |_| EXTERNAL_SESSIONS_SINCE);
+    if call.topology().cluster_version() < since {
+        return Err(not_stored("not all nodes have been upgraded"));
+    }
+    let (token, seconds) = (random_token(), lifetime_ms(call) / 1000);
+    let session = row(call, identity, (credentials, token.as_bytes()), call.now());
     let digest = browser::digest(token.as_bytes());
     let storing = call
         .broker
@@ -97,8 +132,38 @@ async fn log_in(call: Call) -> Answer {
     stored
         .map_err(|_| not_stored("no majority responded in time"))?
         .map_err(|error| not_stored(&error.to_string()))?;
-    let cookie = [(header::SET_COOKIE, browser::cookie(&call, &token, seconds))];
-    Ok((cookie, describe(&call, &user, Some(&session))?).into_response())
+    let cookie = [(header::SET_COOKIE, browser::cookie(call, &token, seconds))];
+    Ok((cookie, describe(call, identity, Some(&session))?).into_response())
+}
+
+/// Replaces the credentials of the caller's session, unless it was revoked meanwhile.
+pub(super) async fn renew(
+    call: &Call,
+    identity: &Identity,
+    credentials: &Credentials,
+    created: Time,
+) -> Answer {
+    let token = browser::presented_token(call).ok_or_else(guard::wrong_credentials)?;
+    let (session, digest) = (
+        row(call, identity, (credentials, token), created),
+        browser::digest(token),
+    );
+    let key = WebSessionRow::key(&digest);
+    let transaction = Transaction {
+        preconditions: vec![Precondition::Present(key.clone())],
+        writes: vec![Write::Put {
+            row: key,
+            value: session.encode(),
+        }],
+    };
+    let storing = call
+        .broker
+        .change(|topology| match topology.web_session(&digest, Time(0)) {
+            Some(_) => Ok(transaction.clone()),
+            None => Err(Refusal::NotFound("the session has ended".to_owned())),
+        });
+    storing.await?;
+    describe(call, identity, Some(&session))
 }
 
 fn not_stored(cause: &str) -> Error {
@@ -110,25 +175,31 @@ fn not_stored(cause: &str) -> Error {
     )
 }
 
-fn describe(call: &Call, user: &User, session: Option<&WebSessionRow>) -> Answer {
+fn describe(call: &Call, identity: &Identity, session: Option<&WebSessionRow>) -> Answer {
+    let ends_with_token =
+        session.filter(|it| it.sealed.is_some() && it.expires.0 < it.created.0 + lifetime_ms(call));
     let current = CurrentSession {
-        name: user.name.to_string(),
-        tags: user.row.tags.clone(),
+        name: identity.user().map(ToString::to_string).unwrap_or_default(),
+        tags: identity.tags().to_vec(),
         expires_at: session.map(|it| it.expires.0),
+        realm: identity.realm().map(ToString::to_string),
+        renew_in_ms: ends_with_token.map(|it| it.expires.0.saturating_sub(call.now().0) / 2),
     };
     answer::object(call, &current)
 }
 
 async fn current(call: Call) -> Answer {
     let topology = call.topology();
-    let user = topology
-        .user(call.caller.name())
+    let identity = call
+        .caller
+        .identity
+        .as_ref()
         .ok_or_else(guard::wrong_credentials)?;
     let session = call
         .caller
         .session
         .and_then(|it| topology.web_session(&it, call.now()));
-    describe(&call, user, session)
+    describe(&call, identity, session)
 }
 
 async fn log_out(call: Call) -> Answer {
@@ -143,12 +214,28 @@ async fn log_out(call: Call) -> Answer {
     Ok((cookie, ended).into_response())
 }
 
+/// The sessions of the path's `{user}`. Only an administrator gets those of other realms.
+fn of_user(call: &Call, now: Time) -> Result<Vec<(Bytes, WebSessionRow)>, Error> {
+    let (topology, name, caller) = (call.topology(), call.text("user")?, &call.caller);
+    let mut sessions = topology.web_sessions_of(name, now);
+    sessions.retain(|it| {
+        caller.may(Privilege::Administration) || caller.is(name, it.1.realm.as_deref())
+    });
+    if sessions.is_empty() && name != caller.name() {
+        call.user()?;
+    }
+    Ok(sessions
+        .into_iter()
+        .map(|it| (it.0.clone(), WebSessionRow::clone(it.1)))
+        .collect())
+}
+
 async fn list(call: Call) -> Answer {
-    let topology = call.topology();
-    let sessions = topology.web_sessions_of(&call.user()?.name, call.now());
-    let sessions = sessions.into_iter().map(|(digest, session)| LoginSession {
+    let sessions = of_user(&call, call.now())?;
+    let sessions = sessions.iter().map(|(digest, session)| LoginSession {
         id: URL_SAFE_NO_PAD.encode(digest),
         address: session.address.clone(),
+        realm: session.realm.clone(),
         created_at: session.created.0,
         expires_at: session.expires.0,
         current: call.caller.session.is_some_and(|it| it[..] == digest[..]),
@@ -157,15 +244,14 @@ async fn list(call: Call) -> Answer {
 }
 
 async fn revoke(call: Call) -> Answer {
-    let (topology, user) = (call.topology(), call.user()?);
     // Expired sessions are included, because another node's clock may be behind.
-    let sessions = topology.web_sessions_of(&user.name, Time(0));
-    let mut digests = Vec::from_iter(sessions.into_iter().map(|(digest, _)| &digest[..]));
+    let sessions = of_user(&call, Time(0))?;
+    let mut digests = Vec::from_iter(sessions.iter().map(|(digest, _)| &digest[..]));
     if let Some(id) = call.segment("id") {
         digests.retain(|it| URL_SAFE_NO_PAD.encode(it).as_bytes() == id);
         digests.first().ok_or_else(Error::not_found)?;
     }
-    end(&call, &user.name, digests).await
+    end(&call, call.text("user")?, digests).await
 }
 
 async fn end(call: &Call, user: &str, digests: Vec<&[u8]>) -> Answer {

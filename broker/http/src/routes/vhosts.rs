@@ -176,7 +176,7 @@ async fn put(call: Call) -> Answer {
         vhosts::add(topology, name, &row, VhostLimits::default())
     })
     .await?;
-    if before.is_none() {
+    if before.is_none() && call.caller.has_account() {
         let [configure, write, read] = [".*"; 3].map(str::to_owned);
         let all = PermissionRow {
             configure,

@@ -180,6 +180,7 @@ async fn start(
     };
     let (amqp, http) = (first(Service::Amqp)?, first(Service::Http)?);
     let broker = Arc::new(Broker::new(config, registry, ports));
+    broker.start_backends()?;
     if let Some(traces) = Traces::start(broker.config())? {
         broker.traces.get_or_init(|| traces);
     }
@@ -199,10 +200,8 @@ async fn start(
             limit,
         ));
     }
-    tokio::spawn(vital(
-        "the certificate monitor",
-        certificates::watch(Arc::clone(&broker)),
-    ));
+    let monitor = certificates::watch(Arc::clone(&broker));
+    tokio::spawn(vital("the certificate monitor", monitor));
     let backups = Arc::new(Backups::of(&broker));
     let routes = warren_admin::routes(&broker, &backups)?;
     let cluster = cluster::start(&broker, port, amqp, http, routes).await?;

@@ -82,6 +82,8 @@ struct EventFields<'a> {
 #[derive(Serialize)]
 struct User<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
+    domain: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     name: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     id: Option<String>,
@@ -272,6 +274,7 @@ fn user<'a>(who: &'a Principal, event: &'a Event) -> Option<User<'a>> {
     let target = event.name.as_deref().filter(|_| is_about_a_user(event));
     let user = User {
         name: who.user.as_deref(),
+        domain: who.realm.as_deref(),
         id: who.key.map(|key| key.to_string()),
         target: target.map(|name| Named { name }),
     };
@@ -282,6 +285,7 @@ fn user<'a>(who: &'a Principal, event: &'a Event) -> Option<User<'a>> {
 fn categorized(event: &Event) -> (&'static str, &'static [&'static str]) {
     match (event.action, is_about_a_user(event)) {
         (("login", _), _) => ("authentication", &["start"]),
+        (("session", "renew"), _) => ("authentication", &["info"]),
         (("session", _), _) => ("authentication", &["end"]),
         (("request", _), _) => ("api", &["access"]),
         (("audit", _), _) => ("process", &["info"]),

@@ -190,7 +190,7 @@ impl Audit {
 
     /// Whether a successful login of this caller was recorded recently, and no failed one since.
     fn is_repeated(&self, who: &Principal, is_success: bool) -> bool {
-        let caller = (who.via, who.user.clone(), who.address.map(|it| it.ip()));
+        let caller = (who.via, who.qualified_user(), who.address.map(|it| it.ip()));
         let mut callers = lock(&self.callers);
         if !is_success {
             callers.remove(&caller);

@@ -29,8 +29,8 @@ impl Account {
         // A failed login can claim any name.
         let is_unproven =
             event.is_some_and(|it| it.action.0 == "login" && it.outcome != Outcome::Success);
-        match (&who.user, who.address) {
-            (Some(user), _) if !is_unproven => Self::User(Arc::clone(user)),
+        match (who.qualified_user(), who.address) {
+            (Some(user), _) if !is_unproven => Self::User(user),
             (_, Some(address)) => Self::Network(warren_cluster::network(address.ip())),
             _ => Self::Shared,
         }

@@ -107,6 +107,8 @@ impl From<Protocol> for Via {
 pub struct Principal {
     pub(super) via: Via,
     pub(super) user: Option<Arc<str>>,
+    /// The realm of an external user.
+    pub(super) realm: Option<Arc<str>>,
     pub(super) address: Option<SocketAddr>,
     /// The key of an administrator's certificate, whose holder is not a user.
     pub(super) key: Option<AdminKey>,
@@ -126,6 +128,7 @@ impl Principal {
         Self {
             via,
             user: None,
+            realm: None,
             address: None,
             key: None,
             is_administrator,
@@ -145,7 +148,24 @@ impl Principal {
     pub fn caller(via: Via, identity: &Identity, address: SocketAddr) -> Self {
         Self {
             is_administrator: identity.may(Privilege::Administration),
+            realm: identity.realm().cloned(),
             ..Self::client(via, identity.user().cloned(), address)
+        }
+    }
+
+    #[must_use]
+    pub fn in_realm(self, realm: Option<&Arc<str>>) -> Self {
+        Self {
+            realm: realm.cloned(),
+            ..self
+        }
+    }
+
+    /// The user's name with its realm, which distinguishes it from users of other backends.
+    pub(super) fn qualified_user(&self) -> Option<Arc<str>> {
+        match (&self.realm, &self.user) {
+            (Some(realm), Some(user)) => Some(format!("{realm}:{user}").into()),
+            _ => self.user.clone(),
         }
     }
 

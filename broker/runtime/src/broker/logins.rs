@@ -7,26 +7,33 @@
 //! - Neither the response nor its timing reveals whether a user exists.
 //! - A temporary refusal is not reported as wrong credentials.
 
+mod chain;
 mod expiring_map;
+mod explain;
 mod password_checks;
 mod throttle;
 
 use std::fmt;
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use sha2::{Digest as _, Sha256};
 use tokio::time::{Instant, sleep_until, timeout};
+use warren_backends::Trace;
 use warren_broker_core::auth::identity::Identity;
-use warren_broker_core::auth::{self, Authenticator, Login, LoginError, LoginSource, password};
+use warren_broker_core::auth::{
+    self, Authenticator, Login, LoginError, LoginKind, LoginRequest, LoginSource, password,
+};
 use warren_broker_core::endpoint::event::Event;
 use warren_broker_core::ids::SessionId;
 use warren_broker_core::protocol::Protocol as ClientProtocol;
 use warren_broker_core::topology::{Topology, User};
 use warren_cluster::{network, warn_throttled};
 
+use self::chain::{External, Refusal};
+pub use self::chain::{load_backends, with_vhosts};
 use self::password_checks::Checks;
 use self::throttle::{Fingerprint, LoginThrottle, Source};
 use super::statistics::logins::LoginCounts;
@@ -52,6 +59,7 @@ pub struct Logins {
     checks: Checks,
     audit: Arc<Audit>,
     counts: Arc<LoginCounts>,
+    external: OnceLock<External>,
 }
 
 /// The protocol of a login.
@@ -92,10 +100,17 @@ impl Logins {
             throttle: Mutex::default(),
             checks: Checks::new(memory),
             audit,
+            external: OnceLock::new(),
         }
     }
 
-    fn at_once(&self, topology: &Topology, login: &Login, from: IpAddr) -> Option<Identity> {
+    /// Accepts an internal user's password if that needs no wait.
+    fn accept_password(
+        &self,
+        topology: &Topology,
+        login: &Login,
+        from: IpAddr,
+    ) -> Option<Identity> {
         let user = topology.user(&login.user)?;
         let password = self.fingerprint(login, Some(user));
         let (source, now) = (self.source(&login.user, from), Instant::now());
@@ -182,7 +197,8 @@ impl Logins {
         Attempt {
             logins: self,
             protocol,
-            user,
+            user: auth::shown_name(user),
+            external: None,
             from,
             outcome: None,
         }
@@ -213,11 +229,16 @@ impl fmt::Debug for Logins {
 impl Authenticator for Logins {
     fn note_login(&self, user: &str, from: LoginSource, outcome: Result<(), LoginError>) {
         self.attempt(from.protocol.into(), user, from.address)
-            .end(outcome);
+            .end(outcome.map_err(|it| it.to_string()));
     }
 
-    fn note_vhost_denied(&self, user: &str, from: LoginSource, vhost: &str, why: &str) {
-        let who = Principal::client(from.protocol.into(), Some(user.into()), from.address);
+    fn has_backends(&self) -> bool {
+        self.backends().is_some()
+    }
+
+    fn note_vhost_denied(&self, user: &Identity, from: LoginSource, vhost: &str, why: &str) {
+        let who = Principal::client(from.protocol.into(), user.user().cloned(), from.address)
+            .in_realm(user.realm());
         let event = audit::Event::login().vhost(vhost).failed(why);
         self.audit.record_login(who, event);
     }
@@ -228,9 +249,9 @@ impl Authenticator for Logins {
         login: &Login,
         from: LoginSource,
     ) -> Option<Identity> {
-        let identity = self.at_once(topology, login, from.address.ip())?;
+        let identity = self.at_once(topology, from.protocol.into(), login, from.address.ip())?;
         self.attempt(from.protocol.into(), &login.user, from.address)
-            .end(Ok(()));
+            .accept(&identity);
         Some(identity)
     }
 }
@@ -241,11 +262,18 @@ struct Attempt<'a> {
     protocol: Protocol,
     user: &'a str,
     from: SocketAddr,
-    outcome: Option<Result<(), LoginError>>,
+    /// The realm and the name of an accepted external user.
+    external: Option<(Arc<str>, Arc<str>)>,
+    outcome: Option<Result<(), String>>,
 }
 
 impl Attempt<'_> {
-    fn end(mut self, outcome: Result<(), LoginError>) {
+    fn accept(mut self, identity: &Identity) {
+        self.external = identity.realm().cloned().zip(identity.user().cloned());
+        self.end(Ok(()));
+    }
+
+    fn end(mut self, outcome: Result<(), String>) {
         self.outcome = Some(outcome);
     }
 
@@ -258,12 +286,13 @@ impl Attempt<'_> {
             Protocol::Grpc => Via::Grpc,
         };
         let login = audit::Event::login();
-        let login = match self.outcome {
+        let login = match &self.outcome {
             Some(Ok(())) => login,
             Some(Err(why)) => login.failed(why),
             None => login.ended(Outcome::Unknown, LEFT),
         };
-        let who = Principal::client(via, Some(user.into()), self.from);
+        let who = Principal::client(via, Some(user.into()), self.from)
+            .in_realm(self.external.as_ref().map(|it| &it.0));
         self.logins.audit.record_login(who, login);
     }
 }
@@ -273,6 +302,16 @@ impl Drop for Attempt<'_> {
         let (protocol, address) = (self.protocol, self.from);
         let succeeded = matches!(self.outcome, Some(Ok(())));
         self.logins.counts.count(protocol, succeeded);
+        // The throttle does not remember external users, of whom there may be millions.
+        if let Some((realm, user)) = &self.external {
+            self.record(user);
+            if protocol.is_api() {
+                tracing::debug!(?user, ?realm, %address, ?protocol, "login");
+            } else {
+                tracing::info!(?user, ?realm, %address, ?protocol, "login");
+            }
+            return;
+        }
         let user: String = self.user.chars().take(NAME_CHARS_MAX).collect();
         self.record(if succeeded { self.user } else { &user });
         let why: &dyn fmt::Display = match &self.outcome {
@@ -302,27 +341,57 @@ impl Broker {
         login: &Login,
         from: SocketAddr,
     ) -> Result<Identity, LoginError> {
-        let known = self.logins.at_once(&self.topology(), login, from.ip());
+        let known = self
+            .logins
+            .at_once(&self.topology(), protocol, login, from.ip());
         if let Some(identity) = known {
-            self.logins.attempt(protocol, &login.user, from).end(Ok(()));
+            self.logins
+                .attempt(protocol, &login.user, from)
+                .accept(&identity);
             return Ok(identity);
         }
-        self.identify_in_turn(protocol, login, from).await
+        let request = LoginRequest::new(login.clone(), LoginKind::Password);
+        self.identify_in_turn(protocol, &request, from).await
+    }
+
+    /// Authenticates a bearer token.
+    pub async fn identify_token(
+        &self,
+        protocol: Protocol,
+        token: &str,
+        from: SocketAddr,
+    ) -> Result<Identity, LoginError> {
+        let login = Login {
+            user: String::new(),
+            password: token.into(),
+        };
+        let request = LoginRequest::new(login, LoginKind::Token);
+        self.identify_in_turn(protocol, &request, from).await
     }
 
     /// Authenticates a login that was not accepted immediately, within the handshake timeout.
     async fn identify_in_turn(
         &self,
         protocol: Protocol,
-        login: &Login,
+        request: &LoginRequest,
         from: SocketAddr,
     ) -> Result<Identity, LoginError> {
         let came = Instant::now();
-        let attempt = self.logins.attempt(protocol, &login.user, from);
+        let attempt = self.logins.attempt(protocol, &request.login.user, from);
         let wait = Duration::from_millis(self.config.connections.handshake_timeout);
-        let checked = timeout(wait, self.check_in_turn(login, from.ip())).await;
-        let checked = checked.unwrap_or(Err(LoginError::Busy));
-        attempt.end(checked.as_ref().map(drop).map_err(|why| *why));
+        let mut trace = Trace::default();
+        let checking = Box::pin(self.check_chain(protocol, request, from.ip(), &mut trace));
+        let checked = timeout(wait, checking).await;
+        let checked = match checked.unwrap_or_else(|_| Err(LoginError::Busy.into())) {
+            Ok((identity, _)) => {
+                attempt.accept(&identity);
+                Ok(identity)
+            }
+            Err(Refusal { error, reason }) => {
+                attempt.end(Err(reason));
+                Err(error)
+            }
+        };
         if checked.is_err() {
             let periods = came.elapsed().as_millis() / REFUSED_AFTER.as_millis() + 1;
             sleep_until(came + REFUSED_AFTER * periods as u32).await;
@@ -344,7 +413,12 @@ impl Broker {
     }
 
     /// Checks a session's login, and sends the result to the session as an event.
-    pub fn check_login(self: &Arc<Self>, session: SessionId, login: Login, from: LoginSource) {
+    pub fn check_login(
+        self: &Arc<Self>,
+        session: SessionId,
+        login: LoginRequest,
+        from: LoginSource,
+    ) {
         let broker = Arc::clone(self);
         tokio::spawn(async move {
             let (protocol, address) = (from.protocol.into(), from.address);

@@ -288,6 +288,7 @@ impl Broker {
                     }
                     inputs.push(input);
                 }
+                Destination::Backend(inquiry) => self.ask_backend(session, *inquiry),
                 Destination::Audit(ended) => self.audit.record_ended(who(), &ended),
                 Destination::Session(DirectReply { address, message }) => {
                     let event = Event::DirectReply { address, message };

@@ -143,6 +143,7 @@ impl Operations {
     pub(super) fn settle(&self, event: Event) {
         let (token, response) = match event {
             Event::Committed { token, committed } => (token, Response::Committed(committed)),
+            Event::Authorized { token, decision } => (token, Response::Authorized(decision)),
             Event::NotCommitted { token } => (token, Response::NotCommitted),
             Event::Shard(Effect::Reply { token, reply, .. }) => (token, Response::Reply(reply)),
             Event::Done { number, outcome } => {
@@ -163,7 +164,7 @@ impl Operations {
             Some(Waiting::Transaction(_)) => {
                 let committed = match response {
                     Response::Committed(committed) => Some(committed),
-                    Response::NotCommitted | Response::Reply(_) => None,
+                    Response::NotCommitted | Response::Reply(_) | Response::Authorized(_) => None,
                 };
                 if let Some(Waiting::Transaction(sender)) = inner.waiting.remove(&token.0) {
                     drop(sender.send(committed));
@@ -379,7 +380,7 @@ impl Broker {
             .ok()??
         {
             Response::Reply(reply) => Some(reply),
-            Response::Committed(_) | Response::NotCommitted => None,
+            Response::Committed(_) | Response::NotCommitted | Response::Authorized(_) => None,
         }
     }
 

@@ -64,6 +64,7 @@ fn session_options(config: &Config, cluster_name: &str, limits: Limits) -> Sessi
         transaction_bytes_max: own(defaults.transaction_bytes_max),
         cluster_name: cluster_name.into(),
         frame_max: config.connections.frame_max,
+        initial_frame_max: config.initial_frame_max(),
         channel_max: config.connections.channel_max,
         heartbeat: config.connections.heartbeat_secs,
         consumer_max_per_channel: config.channels.consumer_max_per_channel.unwrap_or(0),

@@ -69,6 +69,10 @@ checks! {
          set tls.enabled=true instead.";
     CERTIFICATE_EXPIRY "certificate-expiry" "security" ERROR
         "Replace the certificate files. The node loads them without a restart.";
+    AUTH_PROVIDER "auth-provider" "security" ERROR
+        "Check the provider, its address and its CA. `warren auth explain` tries a login.";
+    AUTH_TLS "auth-tls" "security" ERROR
+        "Connect to the provider with TLS and verify_peer, and keep passwords out of URLs.";
     CORS "cors" "security" WARNING
         "List the allowed origins in management.cors.allow_origins.";
     ROOT "root" "security" ERROR

@@ -129,7 +129,7 @@ fn check_clients<'a>(view: &'a View, groups: &mut Groups<'a>) {
     for (_, connection) in view.connections() {
         let (user, channels) = (&connection.user, &connection.channels);
         let mut add = |check, text| groups.add(check, user, text, connection.name.as_bytes());
-        if is_administrator(&view.topology, user) {
+        if connection.realm.is_none() && is_administrator(&view.topology, user) {
             add(
                 checks::ADMINISTRATOR_CLIENT,
                 "AMQP connection(s) use an administrator",

@@ -47,6 +47,8 @@ pub(super) struct Facts {
     pub(super) has_backups_on_node: bool,
     pub(super) has_plain_s3_endpoint: bool,
     pub(super) backups: Status,
+    pub(super) auth_problems: Vec<String>,
+    pub(super) auth_risks: Vec<String>,
 }
 
 impl Facts {
@@ -91,6 +93,11 @@ impl Facts {
             has_backups_on_node: has_backups_on_node(config),
             has_plain_s3_endpoint: has_plain_s3_endpoint(config),
             backups: lock(&broker.backups.status).clone(),
+            auth_problems: broker
+                .backends()
+                .map(|it| it.problems())
+                .unwrap_or_default(),
+            auth_risks: config.auth.risks(),
             now_ms: now_millis(),
         }
     }

@@ -34,6 +34,12 @@ pub(super) fn check(nodes: &[Node], other_zones: &[&str], now_ms: u64, findings:
         if let Some(fault) = &node.facts.backups.fault {
             findings.add(checks::BACKUP, &node.name, fault);
         }
+        for problem in &node.facts.auth_problems {
+            findings.add(checks::AUTH_PROVIDER, &node.name, problem);
+        }
+        for risk in &node.facts.auth_risks {
+            findings.add(checks::AUTH_TLS, &node.name, risk);
+        }
         check_machine(node, findings);
         check_settings(node, findings);
         check_security(node, now_ms, findings);

@@ -60,7 +60,10 @@ impl Driver {
         };
         let (session, mailbox) = broker.open_internal_session(peer, login)?;
         // Statistics ignore a report without a user.
-        let user = caller.user.clone().unwrap_or_else(|| "operator".into());
+        let user = caller
+            .user
+            .as_ref()
+            .map_or_else(|| "operator".into(), |it| Arc::clone(it.name()));
         Ok(Self {
             broker: Arc::clone(broker),
             session,

@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
+use warren_broker_core::auth::subject::Subject;
 use warren_broker_core::exception::Exception;
 use warren_protocol::{ReplyCode, ShortStr};
 
@@ -40,7 +41,7 @@ const PERMIT_WAIT: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug)]
 pub struct Caller {
     /// The user whose permissions apply. `None` for an operator, who needs none.
-    pub user: Option<Arc<str>>,
+    pub user: Option<Subject>,
     pub vhost: Arc<str>,
     pub address: SocketAddr,
 }

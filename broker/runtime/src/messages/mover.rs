@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use warren_broker_core::auth::subject::Subject;
 use warren_broker_core::endpoint::internal::{Confirm, NewMessage, Request, Response};
 use warren_protocol::ShortString;
 
@@ -20,14 +21,14 @@ pub struct Mover {
 }
 
 impl Mover {
-    /// Without a `user`, the mover needs no permissions.
+    /// `user` is an internal user. Without one, the mover needs no permissions.
     pub fn open(
         broker: &Arc<Broker>,
         (vhost, user): (&str, Option<&str>),
         queue: ShortString,
     ) -> Result<Self, Error> {
         let caller = Caller {
-            user: user.map(Arc::from),
+            user: user.map(|it| Subject::Internal(it.into())),
             vhost: vhost.into(),
             address: (Ipv4Addr::LOCALHOST, 0).into(),
         };

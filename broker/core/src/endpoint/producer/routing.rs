@@ -7,10 +7,11 @@ use warren_protocol::{Properties, Property};
 
 use super::Publish;
 use crate::auth::access::{Access, AccessCache, Resource};
+use crate::auth::need::Need;
 use crate::definitions::{ExchangeKind, LOSSLESS_SINCE};
 use crate::endpoint::Endpoint;
 use crate::endpoint::context::StepContext;
-use crate::endpoint::permissions::{Exemptions, Need, Principal};
+use crate::endpoint::permissions::{Exemptions, Principal};
 use crate::exception::Exception;
 use crate::ids::QueueId;
 use crate::message;

@@ -35,6 +35,12 @@ impl Endpoint {
         cx: &mut StepContext<'a, '_>,
     ) -> Result<&'a Vhost, Exception> {
         let vhost = cx.vhost(self, publish.exchange)?;
+        if let Some(external) = self.principal.external_permissions() {
+            let address = (publish.exchange, publish.routing_key);
+            return external
+                .check_publish(vhost, address, properties)
+                .map(|()| vhost);
+        }
         let mut routing = self.take_routing();
         let allowed = routing.check(cx, vhost, publish, properties);
         self.put_routing(routing);

@@ -3,10 +3,12 @@
 use warren_cluster_core::rows::{Transaction, Write};
 
 use super::rig::*;
+use crate::auth::identity::Identity;
 use crate::definitions::{
     PermissionKey, PermissionRow, TopicPermissionKey, TopicPermissionRow, UserKey,
 };
 use crate::dispatch::work::Item;
+use crate::session::tests::external::{answer, remote_user, token};
 use crate::session::tests::world::publish_frames;
 
 /// A node whose user `device` has the permissions that RabbitMQ needs, for its own topics.
@@ -244,4 +246,38 @@ fn topic_permission_applies_to_the_whole_of_a_long_topic() {
     rig.publish(client, message(&level, "x", 1));
     rig.publish(client, message(&format!("{level}/b"), "x", 1));
     rig.expect(client, &["PUBACK #1 0x10", "DISCONNECT 0x87", "closed"]);
+}
+
+fn open_as(rig: &mut Rig, identity: Identity) -> usize {
+    let client = rig.accept(V5);
+    rig.world.session(client).trust(identity);
+    rig.send(
+        client,
+        warren_protocol::mqtt::Packet::Connect(clean(V5, "d1")),
+    );
+    client
+}
+
+#[test]
+fn remote_backend_decides_every_step_and_gets_the_client_id() {
+    let mut rig = rig();
+    let refused = open_as(&mut rig, remote_user());
+    answer(&mut rig.world, refused, Some(false));
+    rig.expect(refused, &["CONNACK 0x87", "closed"]);
+    let client = open_as(&mut rig, remote_user());
+    let mut asked = answer(&mut rig.world, client, Some(true));
+    rig.subscribe(client, "t", 0);
+    asked.extend(answer(&mut rig.world, client, Some(true)));
+    rig.publish(client, message("t", "x", 0));
+    asked.extend(answer(&mut rig.world, client, Some(true)));
+    rig.expect(client, &["CONNACK", "SUBACK [0]", "t=x"]);
+    assert!(asked.iter().all(|it| it.client_id.as_deref() == Some("d1")));
+}
+
+#[test]
+fn expired_token_ends_the_connection_with_maximum_connect_time() {
+    let mut rig = rig();
+    let client = open_as(&mut rig, token("ann", "read:*/*"));
+    rig.world.wait_ms(10_000);
+    rig.expect(client, &["CONNACK", "DISCONNECT 0xa0", "closed"]);
 }

@@ -6,6 +6,7 @@
 
 mod declare;
 mod locked_name;
+mod permissions;
 pub(super) mod remote_lookup;
 pub(super) mod table;
 

@@ -6,9 +6,7 @@
 //! - the side that started the close also closes the socket, unless it times out.
 
 use warren_protocol::frame::Frame;
-use warren_protocol::methods::{
-    ChannelClose, ConnectionClose, ConnectionCloseOk, ConnectionUpdateSecretOk,
-};
+use warren_protocol::methods::{ChannelClose, ConnectionClose, ConnectionCloseOk};
 use warren_protocol::{FrameKind, Method, ReplyCode, ShortStr, reply_text};
 
 use crate::client::{Lifecycle as _, Phase};
@@ -105,9 +103,8 @@ impl Session {
                 Ok(())
             }
             Method::ConnectionCloseOk(_) => Ok(()),
-            // Passwords of stored users do not expire, so the new secret is not needed.
-            Method::ConnectionUpdateSecret(_) => {
-                ConnectionUpdateSecretOk.encode_frame(0, self.conn.out());
+            Method::ConnectionUpdateSecret(update) => {
+                self.renew(update.new_secret.as_bytes(), cx);
                 Ok(())
             }
             other if other.ids().0 == 10 => {

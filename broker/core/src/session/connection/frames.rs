@@ -255,9 +255,14 @@ impl Session {
             );
             return Err(Fault::new(ReplyCode::NotAllowed, text).of((20, 10)));
         }
-        let of = (&*self.conn.endpoint.principal.user, self.conn.endpoint.id);
+        let (account, id) = (
+            self.conn.endpoint.principal.account(),
+            self.conn.endpoint.id,
+        );
         let open = self.channels.iter().count() as u64;
-        let checked = limits::check_channel(cx.env.topology, of, open);
+        let checked = account.map_or(Ok(()), |user| {
+            limits::check_channel(cx.env.topology, (user, id), open)
+        });
         let limit = self.conn.options.channel_limit.as_ref();
         let checked = checked.and_then(|()| limit.map(|it| it.acquire()).transpose());
         let permit = checked.map_err(|refusal| Fault::from(refusal).of((20, 10)))?;
@@ -348,7 +353,10 @@ impl Session {
             Some(ChannelSlot::Open(channel)) => {
                 let missing = channel.content.as_ref().and_then(|c| c.bytes_missing());
                 // An unexpected body frame is handled when it is complete.
-                if channel.is_held() || missing.is_none_or(|missing| missing < size) {
+                if channel.is_held()
+                    || missing.is_none_or(|missing| missing < size)
+                    || channel.content_awaits_decision(None, &mut self.conn, cx)
+                {
                     return 0;
                 }
             }
@@ -420,7 +428,9 @@ fn channel_frame(
     cx: &mut StepContext<'_, '_>,
 ) -> Result<(usize, Handled), Fault> {
     if frame.kind != FrameKind::Method || channel.content.is_some() {
-        if channel.header_must_catch_up(frame, conn, cx) {
+        if channel.content_awaits_decision(Some(frame), conn, cx)
+            || channel.header_must_catch_up(frame, conn, cx)
+        {
             return Ok((0, Handled::Later));
         }
         channel.content_frame(frame.kind, frame.payload, conn, cx)?;
@@ -459,7 +469,8 @@ fn channel_frame(
         None => {
             let method = Method::parse(frame.payload)?;
             if let Some(queue) = named_queue(&method)
-                && channel.must_catch_up(queue, conn, cx)
+                && (channel.read_awaits_decision(&method, conn, cx)
+                    || channel.must_catch_up(queue, conn, cx))
             {
                 return Ok((0, Handled::Later));
             }

@@ -77,7 +77,15 @@ impl Channel {
         if names_queues && self.must_catch_up(key, conn, cx) {
             return Ok((0, Handled::Later));
         }
-        let Some(whole) = whole_content(self.number, rest, conn.wire.frame_max) else {
+        let whole = whole_content(self.number, rest, conn.wire.frame_max);
+        if conn.endpoint.asks_backend() {
+            let properties = whole.as_ref().map_or(Properties::EMPTY, |it| it.properties);
+            let (endpoint, address) = (&mut conn.endpoint, (publish.exchange.as_bytes(), key));
+            if endpoint.publish_awaits_decision(address, properties, cx) {
+                return Ok((0, Handled::Later));
+            }
+        }
+        let Some(whole) = whole else {
             check_before_body(publish, conn, cx)?;
             let named = (key, Properties::EMPTY);
             self.content = Some(Box::new(PartialMessage {
@@ -120,6 +128,33 @@ impl Channel {
         };
         self.publish(&publish, whole.properties, whole.body, conn, cx)?;
         Ok((whole.frame_bytes, Handled::Yes))
+    }
+
+    /// Whether the next frame of the current publish has to wait for a backend's decision.
+    #[inline]
+    pub(crate) fn content_awaits_decision(
+        &self,
+        frame: Option<&Frame<'_>>,
+        conn: &mut ConnectionState,
+        cx: &mut StepContext<'_, '_>,
+    ) -> bool {
+        let Some(content) = self
+            .content
+            .as_deref()
+            .filter(|_| conn.endpoint.asks_backend())
+        else {
+            return false;
+        };
+        let properties = match (&content.body, frame) {
+            (Some(body), _) => Properties::from_raw(&body.properties),
+            (None, Some(frame)) => {
+                ContentHeader::parse(frame.payload).map_or(Properties::EMPTY, |it| it.properties)
+            }
+            (None, None) => Properties::EMPTY,
+        };
+        let address = (content.exchange.as_bytes(), content.routing_key.as_bytes());
+        conn.endpoint
+            .publish_awaits_decision(address, properties, cx)
     }
 
     /// Whether the header of the current publish names an unknown queue that may exist on another

@@ -194,7 +194,11 @@ fn handshake_waits_for_an_asynchronous_login() {
         world.bytes(client, &PROTOCOL_HEADER);
         world.said(client);
         world.start_ok(client, "guest", "secret");
-        let login = world.session(client).take_login().expect("to be checked");
+        let login = world
+            .session(client)
+            .take_login()
+            .expect("to be checked")
+            .login;
         assert_eq!((&*login.user, &*login.password), ("guest", &b"secret"[..]));
         client
     };

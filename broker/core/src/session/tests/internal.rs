@@ -10,6 +10,7 @@ use super::dead_letters::world;
 use super::discards::{levels, limited};
 use super::remote_lookup::name_of;
 use super::world::{World, short};
+use crate::auth::subject::Subject;
 use crate::dispatch::work::Work;
 use crate::endpoint::counters::{Count, SessionCounters};
 use crate::endpoint::event::Event;
@@ -34,7 +35,7 @@ fn open(world: &World, user: Option<&str>) -> InternalSession {
         1,
     );
     let login = InternalLogin {
-        user: user.map(Arc::from),
+        user: user.map(|it| Subject::Internal(it.into())),
         vhost: "/".into(),
         is_move: false,
     };

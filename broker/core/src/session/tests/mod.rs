@@ -12,6 +12,7 @@ pub(crate) mod discards;
 mod event_exchange;
 mod exchange_types;
 mod expiration;
+pub(crate) mod external;
 mod flow;
 mod full_targets;
 mod handshake;

@@ -18,6 +18,7 @@ use warren_protocol::{
     frame,
 };
 
+use crate::auth::external::Inquiry;
 use crate::client::{Client, ClientSession, SessionOptions};
 use crate::definitions::{
     BindingKey, DestinationKind, ExchangeKey, ExchangeKind, ExchangeRow, IncarnationRow,
@@ -86,6 +87,8 @@ pub(crate) struct World {
     pub(crate) waiting: VecDeque<(SessionId, Item)>,
     /// Unanswered lookups on other nodes, as client, node and token.
     pub(crate) catching_up: Vec<(usize, NodeId, Token)>,
+    /// Unanswered questions to a backend.
+    pub(crate) inquiries: Vec<Inquiry>,
     /// The inputs that were sent to shards, formatted.
     pub(crate) asked: Vec<String>,
     /// Events for sessions that the test drives itself.
@@ -111,6 +114,7 @@ impl World {
             definitions_valid_until: Instant(u64::MAX),
             waiting: VecDeque::new(),
             catching_up: Vec::new(),
+            inquiries: Vec::new(),
             asked: Vec::new(),
             other_events: Vec::new(),
             sweep: PolicyUpdates::default(),
@@ -563,6 +567,7 @@ impl World {
         }
         match node::destination_of(id, item) {
             Destination::Lane(input) => self.step(input),
+            Destination::Backend(inquiry) => self.inquiries.push(*inquiry),
             Destination::Audit(_) => {}
             Destination::Session(DirectReply { address, message }) => {
                 let client = address.session.0 as usize - 1;

@@ -291,6 +291,7 @@ fn connection(id: SessionId, info: &SessionInfo, endpoint: SocketInfo) -> Connec
         session: id.0,
         name: format!("{peer} -> {local}"),
         user: info.user.to_string(),
+        realm: info.realm.as_deref().map(String::from),
         vhost: info.vhost.to_string(),
         mechanism: info.mechanism.to_owned(),
         client_properties: info.client_properties.clone(),

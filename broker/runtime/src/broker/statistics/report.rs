@@ -538,6 +538,9 @@ pub struct Connection {
     /// It is absent for AMQP 0-9-1, the only protocol of nodes before 0.4.0.
     #[prost(string, optional, tag = "16")]
     pub other_protocol: Option<String>,
+    /// The realm of an external user.
+    #[prost(string, optional, tag = "20")]
+    pub realm: Option<String>,
 }
 
 impl Connection {

@@ -1,0 +1,272 @@
+//! The HTTP backend, with RabbitMQ's requests and responses (decision 0142).
+
+use std::fmt;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use warren_broker_core::auth::external::{
+    Authority, Authorizer, Deciding, Decision, ExternalUser, Question,
+};
+use warren_config::auth::{Auth, http::Http};
+use warren_outbound::{Client, Error, Request, Response};
+
+use crate::Attempt;
+use crate::cache::{Cache, Cached, Key};
+use crate::form::Form;
+use crate::outcome::{Failure, check_name};
+use crate::provider::{Provider, TlsLoader};
+
+const REQUESTS_MAX: usize = 64;
+/// The limit leaves room for an error page, whose status is then reported.
+const RESPONSE_BYTES_MAX: usize = 256 << 10;
+const TAG_BYTES_MAX: usize = 1024;
+
+/// The tags after `allow`, or `None` for `deny`.
+type Verdict = Option<Box<str>>;
+
+pub(crate) struct Service {
+    pub(crate) provider: Provider,
+    config: Http,
+    caches_refusals: bool,
+    client: Client,
+    cache: Cache<Verdict>,
+}
+
+/// Asks the service for the permissions of one user.
+struct Permissions {
+    service: Arc<Service>,
+    user: Arc<str>,
+    tags: String,
+    address: IpAddr,
+}
+
+impl Service {
+    pub(crate) fn new(auth: &Auth, tls: TlsLoader) -> Result<Arc<Self>, String> {
+        let config = auth.http.clone();
+        Ok(Arc::new(Self {
+            provider: Provider::new("http".to_owned(), config.timeout, REQUESTS_MAX),
+            caches_refusals: auth.caches_refusals,
+            client: Client::with_tls(tls(&config.tls)?, config.timeout, REQUESTS_MAX)
+                .with_response_limit(RESPONSE_BYTES_MAX),
+            cache: Cache::new(auth.cache_ttl, auth.cache_entries_max),
+            config,
+        }))
+    }
+
+    /// If another backend has authenticated the user, its `tags` replace those of the response.
+    pub(crate) async fn log_in(
+        self: &Arc<Self>,
+        name: &str,
+        tags: Option<&[String]>,
+        attempt: Attempt<'_>,
+    ) -> Result<ExternalUser, Failure> {
+        check_name(name)?;
+        let (config, password) = (&self.config, attempt.password());
+        let mut form = Form::default()
+            .with("username", name)
+            .with_some("password", password);
+        if let Some((vhost, client_id)) = &attempt.request.client {
+            form = form.with("vhost", vhost).with("client_id", &**client_id);
+        }
+        let uses_get = config.uses_get && (password.is_none() || config.allows_password_in_url);
+        let verdict = self
+            .ask(
+                config.user_url.as_deref().unwrap_or_default(),
+                &form,
+                uses_get,
+            )
+            .await;
+        let verdict = verdict.map_err(Failure::Unavailable)?.value;
+        let granted = verdict.ok_or_else(|| Failure::refused("user_path responded with deny"))?;
+        let tags: Vec<String> = tags.map_or_else(
+            || granted.split_whitespace().map(String::from).collect(),
+            Vec::from,
+        );
+        let permissions = Permissions {
+            service: Arc::clone(self),
+            user: name.into(),
+            tags: tags.join(" "),
+            address: attempt.address.to_canonical(),
+        };
+        Ok(ExternalUser {
+            tags,
+            ..ExternalUser::new("http", name, Authority::Remote(Arc::new(permissions)))
+        })
+    }
+
+    fn key(&self, url: &str, form: &Form) -> Key {
+        self.cache.key(&[url.as_bytes(), form.as_bytes()])
+    }
+
+    async fn ask(&self, url: &str, form: &Form, uses_get: bool) -> Result<Cached<Verdict>, String> {
+        let build = || {
+            if uses_get {
+                form.get(url)
+            } else {
+                form.post(url)
+            }
+        };
+        let request = self.provider.request(async {
+            let response = match self.client.send(build()?).await {
+                // The service may have closed an idle connection.
+                Err(Error::Interrupted { .. }) => self.client.send(build()?).await,
+                response => response,
+            };
+            verdict(&response.map_err(|it| it.to_string())?)
+        });
+        let is_kept = |it: &Verdict| it.is_some() || self.caches_refusals;
+        self.cache
+            .fetch(self.key(url, form), request, is_kept)
+            .await
+    }
+
+    pub(crate) async fn maintain(&self) {
+        self.cache.sweep();
+        if let Some(url) = self
+            .config
+            .user_url
+            .as_ref()
+            .filter(|_| self.provider.is_idle())
+        {
+            _ = self.provider.request(self.probe(url)).await;
+        }
+    }
+
+    /// Any response shows that the service runs, except for the errors of a proxy in front of it.
+    async fn probe(&self, url: &str) -> Result<(), String> {
+        let request = Request::options(url)
+            .body(Bytes::new())
+            .map_err(|it| it.to_string())?;
+        let response = self
+            .client
+            .send(request)
+            .await
+            .map_err(|it| it.to_string())?;
+        match response.status().as_u16() {
+            502..=504 => verdict(&response).map(drop),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// The error does not quote the body, which may repeat the password.
+fn verdict(response: &Response<Bytes>) -> Result<Verdict, String> {
+    if !matches!(response.status().as_u16(), 200 | 201) {
+        return Err(format!(
+            "the service responded with status {}",
+            response.status()
+        ));
+    }
+    let body = String::from_utf8_lossy(response.body())
+        .trim()
+        .to_lowercase();
+    match body.split_once(char::is_whitespace).unwrap_or((&body, "")) {
+        ("allow", tags) if tags.len() <= TAG_BYTES_MAX => Ok(Some(tags.into())),
+        ("allow", _) => Err(format!(
+            "the response has more than {TAG_BYTES_MAX} bytes of tags"
+        )),
+        ("deny", _) => Ok(None),
+        _ => Err("the service responded with neither allow nor deny".to_owned()),
+    }
+}
+
+fn decision(verdict: &Cached<Verdict>) -> Decision {
+    Decision {
+        is_allowed: verdict.value.is_some(),
+        valid_ms: verdict.valid_ms(),
+    }
+}
+
+impl Permissions {
+    /// The name of the URL's key, the URL, and the parameters.
+    fn request(&self, question: &Question) -> (&'static str, Option<&str>, Form) {
+        let (config, vhost, client_id) = (
+            &self.service.config,
+            &*question.vhost,
+            question.client_id.as_deref(),
+        );
+        let form = Form::default()
+            .with("username", &*self.user)
+            .with("vhost", vhost);
+        let Some((access, resource, key)) = question.need.as_ref().map(|it| it.get().parts())
+        else {
+            let form = form
+                .with("ip", self.address.to_string())
+                .with("tags", &self.tags);
+            return (
+                "vhost_path",
+                config.vhost_url.as_deref(),
+                form.with_some("client_id", client_id),
+            );
+        };
+        let form = form
+            .with(
+                "resource",
+                if key.is_some() {
+                    "topic"
+                } else {
+                    resource.kind()
+                },
+            )
+            .with("name", resource.name())
+            .with("permission", access.name())
+            .with("tags", &self.tags);
+        let Some(key) = key else {
+            return (
+                "resource_path",
+                config.resource_url.as_deref(),
+                form.with_some("client_id", client_id),
+            );
+        };
+        let form = form
+            .with("routing_key", key)
+            .with_some("variable_map.client_id", client_id)
+            .with("variable_map.username", &*self.user)
+            .with("variable_map.vhost", vhost);
+        ("topic_path", config.topic_url.as_deref(), form)
+    }
+}
+
+impl Authorizer for Permissions {
+    fn cached(&self, question: &Question) -> Option<Decision> {
+        let (_, url, form) = self.request(question);
+        self.service
+            .cache
+            .get(&self.service.key(url?, &form))
+            .as_ref()
+            .map(decision)
+    }
+
+    fn decide<'a>(&'a self, question: &'a Question) -> Deciding<'a> {
+        Box::pin(async move {
+            let (key, url, form) = self.request(question);
+            let Some(url) = url else {
+                let denied = Decision {
+                    is_allowed: false,
+                    valid_ms: u64::MAX,
+                };
+                return Ok((denied, format!("auth_http.{key} is not set")));
+            };
+            let verdict = self
+                .service
+                .ask(url, &form, self.service.config.uses_get)
+                .await?;
+            let word = if verdict.value.is_some() {
+                "allow"
+            } else {
+                "deny"
+            };
+            Ok((
+                decision(&verdict),
+                format!("{} responded with {word}", form.url(key)),
+            ))
+        })
+    }
+}
+
+impl fmt::Debug for Permissions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("http")
+    }
+}

@@ -1,0 +1,260 @@
+//! Evaluates a query against the facts that are known. This file does no I/O.
+//!
+//! Invariant: a query on a missing entry or variable is undefined. It denies access, also when it
+//! is negated.
+
+use std::sync::Arc;
+
+use warren_broker_core::definitions::Pattern;
+use warren_config::ldap_query::{Operand, Query};
+
+use super::variables::Variables;
+use crate::outcome::Trace;
+
+/// A question to the directory about one user.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) enum Lookup {
+    /// The entry's DN.
+    Entry {
+        dn: String,
+    },
+    /// The group's DN, if the user is a member.
+    Membership {
+        dn: String,
+        attribute: String,
+    },
+    /// The DNs of all groups that contain the user, directly or through other groups.
+    Groups {
+        attribute: String,
+        is_subtree: bool,
+    },
+    Attribute {
+        dn: String,
+        name: String,
+    },
+}
+
+/// The result of a lookup, or `None` if its entry does not exist.
+pub(super) type Fact = Option<Arc<[String]>>;
+
+pub(super) struct Evaluation<'a> {
+    pub(super) variables: Variables<'a>,
+    pub(super) facts: &'a mut dyn FnMut(&Lookup) -> Option<Fact>,
+    pub(super) compile: &'a dyn Fn(&str) -> Arc<Pattern>,
+    pub(super) trace: &'a mut Trace,
+}
+
+enum Stop {
+    Undefined,
+    Needs(Lookup),
+}
+
+impl Evaluation<'_> {
+    /// Returns the result, or the lookup that is needed for it.
+    pub(super) fn run(mut self, query: &Query) -> Result<bool, Lookup> {
+        match self.evaluate(query) {
+            Ok(result) => Ok(result),
+            Err(Stop::Undefined) => Ok(false),
+            Err(Stop::Needs(lookup)) => Err(lookup),
+        }
+    }
+
+    fn evaluate(&mut self, query: &Query) -> Result<bool, Stop> {
+        match query {
+            Query::Constant(value) => Ok(self.noted(*value, || "constant".to_owned())),
+            Query::Exists { dn } => {
+                let dn = self.filled(dn, self.variables.dn(dn))?;
+                let exists = self
+                    .fact(Lookup::Entry { dn: dn.clone() })?
+                    .is_some_and(|it| !it.is_empty());
+                Ok(self.noted(exists, || format!("exists '{dn}'")))
+            }
+            Query::InGroup { dn, attribute } => {
+                let (dn, attribute) = (self.filled(dn, self.variables.dn(dn))?, attribute.clone());
+                let found = self.existing(
+                    &dn,
+                    Lookup::Membership {
+                        dn: dn.clone(),
+                        attribute,
+                    },
+                )?;
+                Ok(self.noted(!found.is_empty(), || format!("in_group '{dn}'")))
+            }
+            Query::InNestedGroup {
+                dn,
+                attribute,
+                is_subtree,
+            } => {
+                let dn = self.filled(dn, self.variables.dn(dn))?;
+                // The server returns the DN in the form that its searches also use.
+                let group = self.existing(&dn, Lookup::Entry { dn: dn.clone() })?;
+                let (attribute, is_subtree) = (attribute.clone(), *is_subtree);
+                let all = self.existing(
+                    "group_lookup_base",
+                    Lookup::Groups {
+                        attribute,
+                        is_subtree,
+                    },
+                )?;
+                let is_member = all
+                    .iter()
+                    .any(|it| group.iter().any(|dn| dn.eq_ignore_ascii_case(it)));
+                Ok(self.noted(is_member, || format!("in_group_nested '{dn}'")))
+            }
+            Query::For(cases) => match cases
+                .iter()
+                .find(|it| self.variables.get(&it.0) == Some(it.1.as_str()))
+            {
+                Some((name, value, query)) => {
+                    self.trace.note(|| format!("for {name} = {value}"));
+                    self.evaluate(query)
+                }
+                None => Err(self.undefined(|| "no case of 'for' applies".to_owned())),
+            },
+            Query::Not(inner) => {
+                let result = !self.evaluate(inner)?;
+                Ok(self.noted(result, || "its negation".to_owned()))
+            }
+            Query::And(all) => self.until(false, all),
+            Query::Or(all) => self.until(true, all),
+            Query::Equals(left, right) => {
+                let (left, right) = (self.values(left)?, self.values(right)?);
+                let is_equal = left.iter().any(|it| right.contains(it));
+                Ok(self.noted(is_equal, || format!("{left:?} equals {right:?}")))
+            }
+            Query::Match(left, right) => self.matches(left, right),
+        }
+    }
+
+    /// Evaluates queries until one has the `decisive` result.
+    fn until(&mut self, decisive: bool, queries: &[Query]) -> Result<bool, Stop> {
+        let mut otherwise = Ok(!decisive);
+        for query in queries {
+            match self.evaluate(query) {
+                Ok(result) if result != decisive => {}
+                Err(Stop::Undefined) => otherwise = Err(Stop::Undefined),
+                result => return result,
+            }
+        }
+        otherwise
+    }
+
+    fn matches(&mut self, left: &Operand, right: &Operand) -> Result<bool, Stop> {
+        let texts = self.values(left)?;
+        let expressions: Arc<[String]> = match right {
+            Operand::Text(text) => [self.filled(text, self.variables.expression(text))?].into(),
+            Operand::Attribute { .. } => self.values(right)?,
+        };
+        let mut patterns = expressions.iter().map(|it| (self.compile)(it));
+        let is_match =
+            patterns.any(|pattern| texts.iter().any(|it| pattern.matches(it.as_bytes())));
+        Ok(self.noted(is_match, || format!("{texts:?} matches {expressions:?}")))
+    }
+
+    fn values(&mut self, operand: &Operand) -> Result<Arc<[String]>, Stop> {
+        match operand {
+            Operand::Text(text) => Ok([self.filled(text, self.variables.text(text))?].into()),
+            Operand::Attribute { dn, name } => {
+                let (dn, name) = (self.filled(dn, self.variables.dn(dn))?, name.clone());
+                self.existing(
+                    &dn,
+                    Lookup::Attribute {
+                        dn: dn.clone(),
+                        name,
+                    },
+                )
+            }
+        }
+    }
+
+    fn filled(&mut self, template: &str, filled: Option<String>) -> Result<String, Stop> {
+        filled.ok_or_else(|| self.undefined(|| format!("a variable in '{template}' has no value")))
+    }
+
+    fn fact(&mut self, lookup: Lookup) -> Result<Fact, Stop> {
+        (self.facts)(&lookup).ok_or(Stop::Needs(lookup))
+    }
+
+    fn existing(&mut self, dn: &str, lookup: Lookup) -> Result<Arc<[String]>, Stop> {
+        self.fact(lookup)?
+            .ok_or_else(|| self.undefined(|| format!("'{dn}' does not exist or is not readable")))
+    }
+
+    fn undefined(&mut self, cause: impl FnOnce() -> String) -> Stop {
+        self.trace.note(cause);
+        Stop::Undefined
+    }
+
+    fn noted(&mut self, result: bool, query: impl FnOnce() -> String) -> bool {
+        self.trace.note(|| format!("{} is {result}", query()));
+        result
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_broker_core::auth::access::{Access, Resource};
+    use warren_broker_core::auth::external::Question;
+    use warren_broker_core::auth::need::Need;
+    use warren_config::ldap_query::parse;
+
+    use super::*;
+
+    /// Evaluates a query for a user who reads the queue `ab,ou=x`, and is only in `cn=in`.
+    fn run(user: &str, query: &str) -> Result<bool, Lookup> {
+        let need = Need::Resource(Access::Read, Resource::Queue(b"ab,ou=x"));
+        let question = Question::new(&"/".into(), Some(need.into()));
+        let evaluation = Evaluation {
+            variables: Variables {
+                user,
+                user_dn: "cn=u",
+                question: Some(&question),
+            },
+            facts: &mut |lookup| match lookup {
+                Lookup::Membership { dn, .. } if dn == "cn=in" => Some(Some([dn.clone()].into())),
+                Lookup::Membership { dn, .. } => Some((dn == "cn=out").then(Arc::default)),
+                _ => None,
+            },
+            compile: &|it| Arc::new(Pattern::new(it)),
+            trace: &mut Trace::default(),
+        };
+        evaluation.run(&parse(query).expect("is valid"))
+    }
+
+    #[test]
+    fn missing_group_or_variable_never_grants_access() {
+        for (query, expected) in [
+            (r#"{'not', {in_group, "cn=out"}}"#, true),
+            (r#"{'not', {in_group, "cn=missing"}}"#, false),
+            (r#"{'not', {'or', [{in_group, "cn=missing"}]}}"#, false),
+            (
+                r#"{'or', [{in_group, "cn=missing"}, {in_group, "cn=in"}]}"#,
+                true,
+            ),
+            (
+                r#"{'and', [{in_group, "cn=missing"}, {in_group, "cn=in"}]}"#,
+                false,
+            ),
+            (r#"{'not', {equals, "${routing_key}", "a"}}"#, false),
+            ("{for, [{permission, write, {constant, true}}]}", false),
+            ("{for, [{resource, queue, {constant, true}}]}", true),
+        ] {
+            assert_eq!(run("ann", query), Ok(expected), "{query}");
+        }
+    }
+
+    #[test]
+    fn names_are_escaped_in_dns_and_regular_expressions() {
+        let dn = r"cn=ab\2cou\3dx,cn=u".to_owned();
+        assert_eq!(
+            run("ann", r#"{exists, "cn=${name},${user_dn}"}"#),
+            Err(Lookup::Entry { dn })
+        );
+        for (user, expected) in [("ab", true), ("a.", false), ("${name}", false)] {
+            assert_eq!(
+                run(user, r#"{match, "${name}", "^${username}"}"#),
+                Ok(expected)
+            );
+        }
+    }
+}

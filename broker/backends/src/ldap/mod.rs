@@ -1,0 +1,264 @@
+//! The LDAP backend: finds a user's DN and checks its password (decision 0143).
+//!
+//! Invariant: no login binds with an empty password, which servers accept as an anonymous bind.
+
+mod evaluate;
+mod permissions;
+mod pool;
+mod variables;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use ldap3::{Scope, ldap_escape};
+use warren_broker_core::auth::external::{Authority, ExternalUser};
+use warren_config::auth::Auth;
+use warren_config::auth::ldap::{Account, Ldap};
+
+use self::evaluate::Fact;
+use self::permissions::Permissions;
+use self::pool::{Pool, Reply, Search};
+use self::variables::Variables;
+use crate::cache::Cache;
+use crate::outcome::{Failure, Trace, check_name};
+use crate::provider::{Provider, TlsLoader};
+
+/// A user's DN, or the reason for refusing its login.
+type Located = Result<String, String>;
+
+pub(crate) struct Directory {
+    pub(crate) provider: Provider,
+    config: Ldap,
+    caches_refusals: bool,
+    pool: Pool,
+    logins: Cache<Located>,
+    facts: Cache<Fact>,
+}
+
+impl Directory {
+    pub(crate) fn new(auth: &Auth, tls: TlsLoader) -> Result<Arc<Self>, String> {
+        let config = auth.ldap.clone();
+        let tls = (config.uses_tls || config.uses_starttls).then(|| tls(&config.tls));
+        Ok(Arc::new(Self {
+            provider: Provider::new("ldap".to_owned(), config.timeout, config.connections_max),
+            caches_refusals: auth.caches_refusals,
+            pool: Pool::new(&config, tls.transpose()?),
+            logins: Cache::new(auth.cache_ttl, auth.cache_entries_max / 2),
+            facts: Cache::new(auth.cache_ttl, auth.cache_entries_max / 2),
+            config,
+        }))
+    }
+
+    /// Without a password, a certificate or another backend has authenticated the user.
+    pub(crate) async fn log_in(
+        self: &Arc<Self>,
+        name: &str,
+        password: Option<&[u8]>,
+        trace: &mut Trace,
+    ) -> Result<ExternalUser, Failure> {
+        check_name(name)?;
+        if name.contains(['*', '(', ')']) || name.trim() != name {
+            return Err(Failure::refused(
+                "the user name has filter syntax, or white space at an end",
+            ));
+        }
+        let password = match password.map(str::from_utf8) {
+            Some(Ok("") | Err(_)) => {
+                return Err(Failure::refused("the password is empty or not UTF-8"));
+            }
+            Some(Ok(password)) => Some(password),
+            None if self.config.query_account.is_some() => None,
+            None => {
+                return Err(Failure::refused(
+                    "a login without a password needs auth_ldap.other_bind",
+                ));
+            }
+        };
+        let key = self
+            .logins
+            .key(&[name.as_bytes(), password.unwrap_or_default().as_bytes()]);
+        let request = self.provider.request(Box::pin(self.locate(name, password)));
+        let located = self
+            .logins
+            .fetch(key, request, |it| it.is_ok() || self.caches_refusals)
+            .await;
+        let dn = located
+            .map_err(Failure::Unavailable)?
+            .value
+            .map_err(Failure::Refused)?;
+        trace.note(|| format!("the user's DN is '{dn}'"));
+        let own = || Account {
+            dn: self
+                .bind_name(name)
+                .filter(|_| self.config.lookup_attribute.is_none())
+                .unwrap_or_else(|| dn.clone()),
+            password: password.unwrap_or_default().to_owned(),
+        };
+        let account = self.config.query_account.clone().unwrap_or_else(own);
+        let permissions = Permissions::new(Arc::clone(self), name, dn, account);
+        let tags = permissions
+            .tags(trace)
+            .await
+            .map_err(Failure::Unavailable)?;
+        Ok(ExternalUser {
+            tags,
+            ..ExternalUser::new("ldap", name, Authority::Remote(Arc::new(permissions)))
+        })
+    }
+
+    fn bind_name(&self, name: &str) -> Option<String> {
+        let pattern = self.config.user_bind_pattern.as_ref();
+        of_user(name)
+            .dn(pattern.unwrap_or(&self.config.user_dn_pattern))
+            .filter(|it| !it.is_empty())
+    }
+
+    async fn locate(&self, name: &str, password: Option<&str>) -> Result<Located, String> {
+        let (config, pattern) = (&self.config, &self.config.user_dn_pattern);
+        let (Some(dn), Some(value), Some(bind_name)) = (
+            of_user(name).dn(pattern),
+            of_user(name).text(pattern),
+            self.bind_name(name),
+        ) else {
+            return Ok(Err(
+                r"the user name does not have the form DOMAIN\USER".to_owned()
+            ));
+        };
+        let search = config.lookup_attribute.as_ref().map(|attribute| Search {
+            base: config.lookup_base.as_deref().unwrap_or_default(),
+            scope: Scope::Subtree,
+            filter: format!("({attribute}={})", ldap_escape(&value)),
+            attribute: None,
+        });
+        let Some(password) = password.map(String::from) else {
+            let account = config
+                .lookup_account
+                .clone()
+                .or_else(|| config.query_account.clone());
+            let search = search.unwrap_or_else(|| entry(&dn));
+            return Ok(only(
+                self.search_as_service(&account.unwrap_or_default(), &search)
+                    .await?,
+            ));
+        };
+        let (dn, bind_name) = match (&search, &config.lookup_account) {
+            (None, _) => (dn, bind_name),
+            (Some(search), Some(account)) => {
+                match only(self.search_as_service(account, search).await?) {
+                    Ok(dn) => (dn.clone(), dn),
+                    refused => return Ok(refused),
+                }
+            }
+            (Some(search), None) => {
+                return Ok(only(
+                    self.pool
+                        .run(
+                            &Account {
+                                dn: bind_name,
+                                password,
+                            },
+                            Some(search),
+                        )
+                        .await?,
+                ));
+            }
+        };
+        Ok(
+            match self
+                .pool
+                .run(
+                    &Account {
+                        dn: bind_name,
+                        password,
+                    },
+                    None,
+                )
+                .await?
+            {
+                Reply::Found(_) => Ok(dn),
+                refused => only(refused),
+            },
+        )
+    }
+
+    /// A refused bind of a service account is a failure of the backend, and not of the user.
+    async fn search_as_service(
+        &self,
+        account: &Account,
+        search: &Search<'_>,
+    ) -> Result<Reply, String> {
+        match self.pool.run(account, Some(search)).await? {
+            Reply::Refused(code) => Err(service_refused(account, code)),
+            reply => Ok(reply),
+        }
+    }
+
+    pub(crate) async fn maintain(&self) {
+        self.logins.sweep();
+        self.facts.sweep();
+        self.pool.close_idle(Duration::from_millis(
+            self.config.idle_timeout.unwrap_or(u64::MAX),
+        ));
+        if self.provider.is_idle() {
+            _ = self.provider.request(self.probe()).await;
+        }
+    }
+
+    /// Binds with each service account. Without one, any response to an anonymous bind suffices.
+    async fn probe(&self) -> Result<(), String> {
+        let accounts = Vec::from_iter(
+            self.config
+                .lookup_account
+                .iter()
+                .chain(&self.config.query_account),
+        );
+        if accounts.is_empty() {
+            self.pool.run(&Account::default(), None).await?;
+        }
+        for account in accounts {
+            if let Reply::Refused(code) = self.pool.run(account, None).await? {
+                return Err(service_refused(account, code));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn service_refused(account: &Account, code: u32) -> String {
+    format!(
+        "the bind of the service account '{}' was refused with result code {code}",
+        account.dn
+    )
+}
+
+fn of_user(user: &str) -> Variables<'_> {
+    Variables {
+        user,
+        user_dn: "",
+        question: None,
+    }
+}
+
+/// The search for one entry.
+fn entry(dn: &str) -> Search<'_> {
+    Search {
+        base: dn,
+        scope: Scope::Base,
+        filter: "(objectClass=*)".to_owned(),
+        attribute: None,
+    }
+}
+
+fn only(reply: Reply) -> Located {
+    match reply {
+        Reply::Refused(code) => Err(format!(
+            "the user's bind was refused with result code {code}"
+        )),
+        Reply::Missing => Err("the user's entry or dn_lookup_base does not exist".to_owned()),
+        Reply::Found(mut all) if all.len() == 1 => Ok(all.remove(0)),
+        Reply::Found(all) => Err(format!(
+            "the search for the user found {} entries",
+            all.len()
+        )),
+    }
+}

@@ -1,0 +1,236 @@
+//! Decides the permissions of one directory user. It fetches and caches only the facts that a query
+//! needs, such as a membership, so one response serves all queues and routing keys.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::{Arc, Mutex};
+
+use ldap3::{Scope, ldap_escape};
+use warren_broker_core::auth::external::{Authorizer, Deciding, Decision, Question};
+use warren_broker_core::auth::need::Need;
+use warren_broker_core::definitions::Pattern;
+use warren_config::auth::ldap::Account;
+use warren_config::ldap_query::Query;
+
+use super::evaluate::{Evaluation, Fact, Lookup};
+use super::pool::{ENTRIES_MAX, Reply, Search};
+use super::variables::Variables;
+use super::{Directory, entry, service_refused};
+use crate::cache::{Cached, Key};
+use crate::outcome::Trace;
+use crate::provider::lock;
+
+/// The number of compiled regular expressions that one login keeps.
+const PATTERNS_MAX: usize = 16;
+/// The number of groups whose parent groups one search finds.
+const GROUPS_PER_SEARCH: usize = 64;
+
+pub(super) struct Permissions {
+    directory: Arc<Directory>,
+    user: String,
+    dn: String,
+    account: Account,
+    patterns: Mutex<Vec<(String, Arc<Pattern>)>>,
+}
+
+impl Permissions {
+    pub(super) fn new(directory: Arc<Directory>, user: &str, dn: String, account: Account) -> Self {
+        Self {
+            directory,
+            user: user.to_owned(),
+            dn,
+            account,
+            patterns: Mutex::default(),
+        }
+    }
+
+    pub(super) async fn tags(&self, trace: &mut Trace) -> Result<Vec<String>, String> {
+        let mut tags = Vec::new();
+        for (tag, query) in &self.directory.config.tag_queries {
+            let (decision, reason) = self.resolve(query, None).await?;
+            trace.note(|| format!("tag '{tag}': {reason}"));
+            tags.extend(decision.is_allowed.then(|| tag.clone()));
+        }
+        Ok(tags)
+    }
+
+    fn query(&self, question: &Question) -> &Query {
+        let config = &self.directory.config;
+        match question.need.as_ref().map(|it| it.get()) {
+            None => &config.vhost_query,
+            Some(Need::Resource(..)) => &config.resource_query,
+            Some(Need::Topic { .. }) => &config.topic_query,
+        }
+    }
+
+    fn key(&self, lookup: &Lookup) -> Key {
+        let parts = [
+            &self.dn,
+            &self.account.dn,
+            &self.account.password,
+            &format!("{lookup:?}"),
+        ];
+        self.directory.facts.key(&parts.map(String::as_bytes))
+    }
+
+    fn compile(&self, source: &str) -> Arc<Pattern> {
+        let mut patterns = lock(&self.patterns);
+        if let Some((_, pattern)) = patterns.iter().find(|it| it.0 == source) {
+            return Arc::clone(pattern);
+        }
+        patterns.truncate(PATTERNS_MAX - 1);
+        patterns.insert(0, (source.to_owned(), Arc::new(Pattern::new(source))));
+        Arc::clone(&patterns[0].1)
+    }
+
+    fn evaluate(
+        &self,
+        query: &Query,
+        question: Option<&Question>,
+        fetched: &[(Lookup, Cached<Fact>)],
+        trace: &mut Trace,
+    ) -> Result<Decision, Lookup> {
+        let mut valid_ms = u64::MAX;
+        let evaluation = Evaluation {
+            variables: Variables {
+                user: &self.user,
+                user_dn: &self.dn,
+                question,
+            },
+            facts: &mut |lookup| {
+                let own = fetched
+                    .iter()
+                    .find(|it| it.0 == *lookup)
+                    .map(|it| it.1.clone());
+                let fact = own.or_else(|| self.directory.facts.get(&self.key(lookup)))?;
+                valid_ms = valid_ms.min(fact.valid_ms());
+                Some(fact.value)
+            },
+            compile: &|source| self.compile(source),
+            trace,
+        };
+        let is_allowed = evaluation.run(query)?;
+        Ok(Decision {
+            is_allowed,
+            valid_ms,
+        })
+    }
+
+    /// Fetches facts until the query has a result. Also returns the steps of the evaluation.
+    async fn resolve(
+        &self,
+        query: &Query,
+        question: Option<&Question>,
+    ) -> Result<(Decision, String), String> {
+        let Directory {
+            provider, facts, ..
+        } = &*self.directory;
+        let (mut fetched, began) = (Vec::new(), tokio::time::Instant::now());
+        loop {
+            let mut trace = Trace::enabled();
+            let lookup = match self.evaluate(query, question, &fetched, &mut trace) {
+                Ok(decision) => return Ok((decision, trace.into_lines().join("; "))),
+                Err(_) if began.elapsed() >= provider.timeout / 2 => {
+                    return Err(provider.timed_out());
+                }
+                Err(lookup) => lookup,
+            };
+            let request = provider.request(Box::pin(self.look_up(&lookup)));
+            let fact = facts.fetch(self.key(&lookup), request, |_| true).await?;
+            fetched.push((lookup, fact));
+        }
+    }
+
+    async fn look_up(&self, lookup: &Lookup) -> Result<Fact, String> {
+        let search = match lookup {
+            Lookup::Entry { dn } => entry(dn),
+            Lookup::Membership { dn, attribute } => Search {
+                filter: has_member(attribute, &self.dn),
+                ..entry(dn)
+            },
+            Lookup::Attribute { dn, name } => Search {
+                attribute: Some(name),
+                ..entry(dn)
+            },
+            Lookup::Groups {
+                attribute,
+                is_subtree,
+            } => return self.groups(attribute, *is_subtree).await,
+        };
+        Ok(self.search(&search).await?.map(Arc::from))
+    }
+
+    async fn search(&self, search: &Search<'_>) -> Result<Option<Vec<String>>, String> {
+        match self.directory.pool.run(&self.account, Some(search)).await? {
+            Reply::Found(values) => Ok(Some(values)),
+            Reply::Refused(code) if self.directory.config.query_account.is_some() => {
+                Err(service_refused(&self.account, code))
+            }
+            // A user that has been disabled, or has a new password, loses its permissions.
+            Reply::Refused(_) | Reply::Missing => Ok(None),
+        }
+    }
+
+    /// Searches upwards from the user, and visits each group once.
+    async fn groups(&self, attribute: &str, is_subtree: bool) -> Result<Fact, String> {
+        let config = &self.directory.config;
+        let Some(base) = config.group_base.as_ref().or(config.lookup_base.as_ref()) else {
+            return Ok(None);
+        };
+        let scope = if is_subtree {
+            Scope::Subtree
+        } else {
+            Scope::OneLevel
+        };
+        let (mut groups, mut members) = (BTreeSet::new(), vec![self.dn.clone()]);
+        while !members.is_empty() {
+            let next = members.split_off(members.len().saturating_sub(GROUPS_PER_SEARCH));
+            let filter = format!(
+                "(|{})",
+                String::from_iter(next.iter().map(|it| has_member(attribute, it)))
+            );
+            let Some(found) = self
+                .search(&Search {
+                    base,
+                    scope,
+                    filter,
+                    attribute: None,
+                })
+                .await?
+            else {
+                return Ok(None);
+            };
+            members.extend(found.into_iter().filter(|it| groups.insert(it.clone())));
+            if groups.len() > ENTRIES_MAX {
+                return Err(format!("a user is in more than {ENTRIES_MAX} groups"));
+            }
+        }
+        Ok(Some(groups.into_iter().collect()))
+    }
+}
+
+fn has_member(attribute: &str, dn: &str) -> String {
+    format!("({attribute}={})", ldap_escape(dn))
+}
+
+impl Authorizer for Permissions {
+    fn cached(&self, question: &Question) -> Option<Decision> {
+        self.evaluate(
+            self.query(question),
+            Some(question),
+            &[],
+            &mut Trace::default(),
+        )
+        .ok()
+    }
+
+    fn decide<'a>(&'a self, question: &'a Question) -> Deciding<'a> {
+        Box::pin(self.resolve(self.query(question), Some(question)))
+    }
+}
+
+impl fmt::Debug for Permissions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ldap")
+    }
+}

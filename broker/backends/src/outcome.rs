@@ -1,0 +1,48 @@
+//! The failure of a login, and the record of its steps for `warren auth explain`.
+
+/// The maximum length of a user name, which is also the limit of AMQP's `user_id`.
+const NAME_BYTES_MAX: usize = 255;
+
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum Failure {
+    #[error("{0}")]
+    Refused(String),
+    /// The provider could not be asked, so the same login may succeed later.
+    #[error("unavailable: {0}")]
+    Unavailable(String),
+}
+
+impl Failure {
+    pub fn refused(cause: impl Into<String>) -> Self {
+        Self::Refused(cause.into())
+    }
+}
+
+/// The facts that led to a result. The default records nothing.
+#[derive(Default)]
+pub struct Trace(Option<Vec<String>>);
+
+impl Trace {
+    pub fn enabled() -> Self {
+        Self(Some(Vec::new()))
+    }
+
+    pub fn note(&mut self, line: impl FnOnce() -> String) {
+        if let Some(lines) = &mut self.0 {
+            lines.push(line());
+        }
+    }
+
+    pub fn into_lines(self) -> Vec<String> {
+        self.0.unwrap_or_default()
+    }
+}
+
+pub(crate) fn check_name(name: &str) -> Result<(), Failure> {
+    if name.is_empty() || name.len() > NAME_BYTES_MAX || name.contains(char::is_control) {
+        return Err(Failure::refused(format!(
+            "the user name must have 1 to {NAME_BYTES_MAX} bytes and no control character"
+        )));
+    }
+    Ok(())
+}

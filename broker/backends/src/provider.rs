@@ -1,0 +1,120 @@
+//! Limits the requests to one provider, and reports whether it works.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use metrics::{Counter, Gauge, counter, describe_counter, describe_gauge, gauge};
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, timeout};
+use warren_broker_core::definitions::links::TlsFiles;
+
+/// Builds a TLS client from the files that a backend's options name.
+pub type TlsLoader = fn(&TlsFiles) -> Result<rustls::ClientConfig, String>;
+
+/// The minimum time between two warnings about one provider.
+const WARNING_PERIOD: Duration = Duration::from_secs(30);
+/// A provider is probed only if no request has shown its state for this long.
+const IDLE_AFTER: Duration = Duration::from_secs(10);
+
+pub(crate) struct Provider {
+    name: String,
+    pub(crate) timeout: Duration,
+    permits: Semaphore,
+    state: Mutex<State>,
+    up: Gauge,
+    requests: Counter,
+    failures: Counter,
+}
+
+#[derive(Default)]
+struct State {
+    checked_at: Option<Instant>,
+    failure: Option<String>,
+    warned_at: Option<Instant>,
+}
+
+/// No code panics while it holds one of this crate's locks.
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Provider {
+    pub(crate) fn new(name: String, timeout: Duration, requests_max: usize) -> Self {
+        describe_gauge!(
+            "warren_auth_provider_up",
+            "1 if the last request to the provider succeeded"
+        );
+        describe_counter!(
+            "warren_auth_provider_requests_total",
+            "Requests to an authentication provider"
+        );
+        describe_counter!(
+            "warren_auth_provider_failures_total",
+            "Requests to an authentication provider that failed or timed out"
+        );
+        Self {
+            up: gauge!("warren_auth_provider_up", "provider" => name.clone()),
+            requests: counter!("warren_auth_provider_requests_total", "provider" => name.clone()),
+            failures: counter!("warren_auth_provider_failures_total", "provider" => name.clone()),
+            name,
+            timeout,
+            permits: Semaphore::new(requests_max),
+            state: Mutex::default(),
+        }
+    }
+
+    /// Runs a request within the limits. A refusal by the provider must be an `Ok`.
+    pub(crate) async fn request<T>(
+        &self,
+        work: impl Future<Output = Result<T, String>>,
+    ) -> Result<T, String> {
+        let limited = timeout(self.timeout, async {
+            let _permit = self.permits.acquire().await;
+            work.await
+        });
+        let result = limited.await.unwrap_or_else(|_| Err(self.timed_out()));
+        self.record(result.as_ref().err());
+        result
+    }
+
+    pub(crate) fn timed_out(&self) -> String {
+        format!("no response within {} ms", self.timeout.as_millis())
+    }
+
+    fn record(&self, failure: Option<&String>) {
+        let (mut state, now) = (lock(&self.state), Instant::now());
+        self.requests.increment(1);
+        self.failures.increment(failure.is_some().into());
+        self.up.set(u8::from(failure.is_none()));
+        (state.checked_at, state.failure) = (Some(now), failure.cloned());
+        if let Some(cause) = failure
+            && state.warned_at.is_none_or(|at| now >= at + WARNING_PERIOD)
+        {
+            state.warned_at = Some(now);
+            tracing::warn!(
+                provider = self.name,
+                cause,
+                "authentication provider is unavailable"
+            );
+        }
+    }
+
+    pub(crate) fn is_idle(&self) -> bool {
+        lock(&self.state)
+            .checked_at
+            .is_none_or(|at| at.elapsed() >= IDLE_AFTER)
+    }
+
+    pub(crate) fn problem(&self) -> Option<String> {
+        let state = lock(&self.state);
+        let unchecked = state
+            .checked_at
+            .is_none()
+            .then_some("it has not responded yet");
+        Some(format!(
+            "{}: {}",
+            self.name,
+            state.failure.as_deref().or(unchecked)?
+        ))
+    }
+}

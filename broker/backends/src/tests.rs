@@ -1,0 +1,286 @@
+//! Tests logins with tokens, and the HTTP backend, against mock servers. `tests/auth/` has the
+//! tests with real servers and clients.
+
+use std::sync::Mutex;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use ring::signature::{Ed25519KeyPair, KeyPair as _};
+use serde_json::{Value, json};
+use warren_broker_core::auth::Login;
+use warren_broker_core::auth::external::Question;
+use warren_config::Config;
+use warren_outbound::mock;
+
+use super::*;
+use crate::provider::lock;
+
+const NOW: u64 = 1_000_000;
+
+fn backends(settings: &[(&str, &str)]) -> Backends {
+    let mut config = Config::default();
+    for (key, value) in settings {
+        config.set(key, value).expect(key);
+    }
+    let tls: TlsLoader = |_| {
+        Ok(
+            warren_trust::client_builder(rustls::RootCertStore::empty(), Vec::new())
+                .with_no_client_auth(),
+        )
+    };
+    Backends::new(&config.auth, tls)
+        .expect("is valid")
+        .expect("has a backend")
+}
+
+fn oauth2(settings: &[(&str, &str)]) -> Backends {
+    let key = format!("1 = {}", jwk(1));
+    let base = [
+        ("auth_backends", "oauth2"),
+        ("auth_oauth2.resource_server_id", "mq"),
+        ("auth_oauth2.signing_keys", key.as_str()),
+    ];
+    backends(&[&base[..], settings].concat())
+}
+
+fn pair(id: u8) -> Ed25519KeyPair {
+    Ed25519KeyPair::from_seed_unchecked(&[id; 32]).expect("is a seed")
+}
+
+fn jwk(id: u8) -> Value {
+    let x = URL_SAFE_NO_PAD.encode(pair(id).public_key());
+    json!({"kty": "OKP", "crv": "Ed25519", "kid": id.to_string(), "x": x})
+}
+
+/// A valid token, with these changes to its header and its claims.
+fn token(key: u8, changes: [Value; 2]) -> String {
+    let mut parts = [
+        json!({"alg": "EdDSA", "kid": key.to_string()}),
+        json!({"aud": "mq", "exp": 2000, "sub": "ann", "iss": "us"}),
+    ];
+    for (part, changes) in parts.iter_mut().zip(changes) {
+        for (name, value) in changes.as_object().into_iter().flatten() {
+            part[name] = value.clone();
+        }
+    }
+    let message = parts
+        .map(|it| URL_SAFE_NO_PAD.encode(it.to_string()))
+        .join(".");
+    format!(
+        "{message}.{}",
+        URL_SAFE_NO_PAD.encode(pair(key).sign(message.as_bytes()))
+    )
+}
+
+fn with_claims(claims: Value) -> String {
+    token(1, [Value::Null, claims])
+}
+
+async fn log_in(backends: &Backends, user: &str, password: &str) -> Result<ExternalUser, Failure> {
+    let login = Login {
+        user: user.to_owned(),
+        password: password.into(),
+    };
+    let attempt = Attempt {
+        request: &LoginRequest::new(login, LoginKind::Password),
+        address: [127, 0, 0, 1].into(),
+        topology: &Topology::new(1),
+        now: NOW,
+    };
+    backends
+        .log_in(
+            backends.chain(false)[0],
+            None,
+            attempt,
+            &mut Trace::enabled(),
+        )
+        .await
+}
+
+#[tokio::test]
+async fn invalid_token_is_refused_with_its_cause() {
+    let backends = oauth2(&[("warren.auth_oauth2.additional_issuers", "us")]);
+    let with_header = |key, header| token(key, [header, Value::Null]);
+    let repeated = format!("mq.read:*/{}", "{a}".repeat(500));
+    for (token, cause) in [
+        (with_header(1, json!({"alg": "none"})), "not accepted"),
+        (with_header(1, json!({"alg": "HS256"})), "does not fit"),
+        (with_header(1, json!({"crit": ["x"]})), "'crit'"),
+        (
+            with_header(2, json!({"kid": "1", "jwk": jwk(2)})),
+            "signature",
+        ),
+        (with_header(2, json!({})), "no key '2'"),
+        (with_claims(json!({"aud": ["mqx"]})), "'aud'"),
+        (with_claims(json!({"iss": "them"})), "'iss'"),
+        (with_claims(json!({"exp": 1000})), "expired"),
+        (with_claims(json!({"exp": "2000"})), "must be a number"),
+        (with_claims(json!({"nbf": 1100})), "not valid yet"),
+        (with_claims(json!({"sub": ""})), "user name"),
+        (with_claims(json!({"a": "a".repeat(30_000)})), "limit"),
+        (
+            with_claims(json!({"a": "a".repeat(500), "scope": repeated})),
+            "expand",
+        ),
+    ] {
+        let failure = log_in(&backends, "", &token).await.expect_err(cause);
+        assert!(
+            matches!(&failure, Failure::Refused(it) if it.contains(cause)),
+            "{failure}"
+        );
+    }
+    let user = log_in(&backends, "other", &with_claims(json!({})))
+        .await
+        .expect("is valid");
+    assert_eq!((&*user.name, user.expires), ("ann", Some(2_000_000)));
+}
+
+#[tokio::test]
+async fn scopes_come_from_nested_claims_and_aliases_and_variables_are_literal() {
+    let backends = oauth2(&[
+        (
+            "auth_oauth2.additional_scopes_key",
+            "realm_access.roles https://a.example/roles",
+        ),
+        (
+            "auth_oauth2.scope_aliases",
+            "own = mq.read:{sub}/* mq.read:{missing}*/*",
+        ),
+    ]);
+    let claims = json!({"sub": "a*", "realm_access": {"roles": ["own"]}, "https://a.example/roles": "mq.tag:x tag:y"});
+    let user = log_in(&backends, "", &with_claims(claims))
+        .await
+        .expect("is valid");
+    assert_eq!(user.tags, ["x"]);
+    assert_eq!(
+        ["a*", "ab", "missing"].map(|it| user.may_enter(&Topology::new(1), it)),
+        [true, false, false]
+    );
+}
+
+#[tokio::test]
+async fn keys_rotate_with_one_download_and_outlast_an_outage() {
+    let state = Arc::new(Mutex::new((2, 0)));
+    let shared = Arc::clone(&state);
+    let server = mock::Server::start(None, move |_| {
+        let (key, downloads) = &mut *lock(&shared);
+        *downloads += 1;
+        mock::response(
+            if *key == 0 { 500 } else { 200 },
+            json!({"keys": [jwk(*key)]}).to_string(),
+        )
+    });
+    let server = server.await.expect("listens");
+    let backends = oauth2(&[(
+        "auth_oauth2.jwks_uri",
+        &format!("http://{}/", server.address),
+    )]);
+    let backends = &backends;
+    let attempt = |key| async move { log_in(backends, "", &token(key, Default::default())).await };
+    assert!(attempt(2).await.is_ok());
+    lock(&state).0 = 3;
+    let results = futures_util::future::join_all((3..30).map(attempt)).await;
+    assert!(
+        results[0].is_ok()
+            && results[1..]
+                .iter()
+                .all(|it| matches!(it, Err(Failure::Refused(_))))
+    );
+    assert_eq!((lock(&state).1, backends.problems().len()), (2, 0));
+    lock(&state).0 = 0;
+    assert!(matches!(attempt(2).await, Err(Failure::Unavailable(_))));
+    assert!(attempt(3).await.is_ok());
+    assert!(backends.problems()[0].contains("status 500"));
+}
+
+#[tokio::test]
+async fn http_backend_admits_only_on_allow_and_keeps_passwords_out_of_urls() {
+    let seen = Arc::new(Mutex::new(Vec::new()));
+    let shared = Arc::clone(&seen);
+    let server = mock::Server::start(None, move |request| {
+        lock(&shared).push(format!("{} {}", request.method(), request.uri()));
+        let password = form_urlencoded::parse(request.body()).find(|it| it.0 == "password");
+        mock::response(
+            200,
+            password.map_or_else(|| "deny".to_owned(), |it| it.1.into()),
+        )
+    });
+    let server = server.await.expect("listens");
+    let url = format!("http://{}/", server.address);
+    let backends = backends(&[
+        ("auth_backends", "http"),
+        ("auth_cache.cache_ttl", "1h"),
+        ("auth_http.http_method", "get"),
+        ("auth_http.user_path", &url),
+        ("auth_http.vhost_path", &url),
+    ]);
+    log_in(&backends, "a&b", "Allow x y\n")
+        .await
+        .expect("is allowed");
+    let user = log_in(&backends, "a&b", "Allow x y\n")
+        .await
+        .expect("is cached");
+    let decided = user
+        .authorizer()
+        .expect("is remote")
+        .decide(&Question::new(&"/".into(), None))
+        .await;
+    assert!(!decided.expect("responds").0.is_allowed);
+    assert_eq!(
+        *lock(&seen),
+        [
+            "POST /",
+            "GET /?username=a%26b&vhost=%2F&ip=127.0.0.1&tags=x+y"
+        ]
+    );
+    assert!(matches!(
+        log_in(&backends, "a&b", "deny allow").await,
+        Err(Failure::Refused(_))
+    ));
+    for body in ["allowance", ""] {
+        assert!(matches!(
+            log_in(&backends, "a&b", body).await,
+            Err(Failure::Unavailable(_))
+        ));
+    }
+}
+
+#[tokio::test]
+async fn ldap_refuses_empty_passwords_and_filter_syntax_without_a_request() {
+    let backends = backends(&[("auth_backends", "ldap")]);
+    for (user, password) in [
+        ("ann", ""),
+        ("a*", "x"),
+        ("a)(b=c", "x"),
+        ("a\0", "x"),
+        (" a", "x"),
+        ("", "x"),
+    ] {
+        assert!(
+            matches!(
+                log_in(&backends, user, password).await,
+                Err(Failure::Refused(_))
+            ),
+            "{user}"
+        );
+    }
+    assert!(matches!(
+        log_in(&backends, "ann", "x").await,
+        Err(Failure::Unavailable(_))
+    ));
+}
+
+#[test]
+fn token_with_any_scope_is_accepted_until_one_byte_changes() {
+    let (backends, topology) = (oauth2(&[]), Topology::new(1));
+    let accept =
+        |token: &[u8]| backends.accept_token(backends.chain(false)[0], token, &topology, NOW);
+    let scopes = r"(mq\.|read:|tag:|sub|vhost|[ {}/*%2é]){0,20}";
+    proptest::proptest!(|(scope in scopes, at in 0..1000_usize, flip in 1..=255_u8)| {
+        let mut token = with_claims(json!({"scope": scope})).into_bytes();
+        assert!(accept(&token).is_some());
+        let at = at % token.len();
+        token[at] ^= flip;
+        assert!(accept(&token).is_none());
+    });
+}

@@ -1,0 +1,344 @@
+//! Checks a login with each backend in turn, and asks backends for permissions (decision 0140).
+//!
+//! Invariant: if a backend cannot be asked and no other one accepts the login, the refusal is
+//! temporary.
+
+use std::net::IpAddr;
+use std::sync::{Arc, Weak};
+
+use futures_util::future::try_join_all;
+use warren_backends::{Attempt, Backends, Failure, MAINTENANCE_PERIOD, Trace};
+use warren_broker_core::auth::external::{self, ExternalUser, Inquiry, Question};
+use warren_broker_core::auth::identity::Identity;
+use warren_broker_core::auth::need::Need;
+use warren_broker_core::auth::subject::Subject;
+use warren_broker_core::auth::{self, Login, LoginError, LoginKind, LoginRequest};
+use warren_broker_core::endpoint::event::Event;
+use warren_broker_core::exception::Exception;
+use warren_broker_core::ids::SessionId;
+use warren_broker_core::node::NODE;
+use warren_broker_core::topology::Topology;
+use warren_config::Config;
+use warren_config::auth::{Backend, Entry};
+
+use super::{Logins, Protocol};
+use crate::broker::Broker;
+use crate::broker::events::now_millis;
+
+/// The number of vhosts that one call of the HTTP API asks a backend about at a time.
+const VHOSTS_AT_ONCE: usize = 8;
+
+pub(super) struct External {
+    backends: Backends,
+    /// The receiver of decisions.
+    broker: Weak<Broker>,
+}
+
+/// A failed login, with the backends' reasons for the log.
+pub(super) struct Refusal {
+    pub(super) error: LoginError,
+    pub(super) reason: String,
+}
+
+impl From<LoginError> for Refusal {
+    fn from(error: LoginError) -> Self {
+        let reason = error.to_string();
+        Self { error, reason }
+    }
+}
+
+impl From<Failure> for Refusal {
+    fn from(failure: Failure) -> Self {
+        let error = match failure {
+            Failure::Refused(_) => LoginError::Refused,
+            Failure::Unavailable(_) => LoginError::Unavailable,
+        };
+        let reason = failure.to_string();
+        Self { error, reason }
+    }
+}
+
+/// Reads the files of the external backends, if there are any.
+pub fn load_backends(config: &Config) -> anyhow::Result<Option<Backends>> {
+    let backends = Backends::new(&config.auth, |files| {
+        crate::tls::client_config(files, rustls::ALL_VERSIONS).map_err(|it| format!("{it:#}"))
+    });
+    backends.map_err(anyhow::Error::msg)
+}
+
+impl Protocol {
+    pub(super) fn is_api(self) -> bool {
+        matches!(self, Self::Http | Self::Grpc)
+    }
+}
+
+impl Logins {
+    pub(super) fn backends(&self) -> Option<&Backends> {
+        self.external.get().map(|it| &it.backends)
+    }
+
+    fn chain(&self, protocol: Protocol) -> &[Entry] {
+        match self.backends() {
+            Some(backends) => backends.chain(protocol.is_api()),
+            None => &[Entry::INTERNAL],
+        }
+    }
+
+    /// Accepts a login if the first backend that applies can do so without waiting.
+    pub(super) fn at_once(
+        &self,
+        topology: &Topology,
+        protocol: Protocol,
+        login: &Login,
+        from: IpAddr,
+    ) -> Option<Identity> {
+        let mut chain = self.chain(protocol).iter();
+        let first =
+            *chain.find(|it| it.authn != Backend::OAuth2 || auth::is_token(&login.password))?;
+        if first == Entry::INTERNAL {
+            return self.accept_password(topology, login, from);
+        }
+        let user = self
+            .backends()?
+            .accept_token(first, &login.password, topology, now_millis())?;
+        self.admit(user, from).ok()
+    }
+
+    fn admit(&self, user: ExternalUser, from: IpAddr) -> Result<Identity, LoginError> {
+        auth::check_loopback(&user.name, &self.loopback_users, from)?;
+        Ok(Identity::External(Arc::new(user)))
+    }
+}
+
+impl Broker {
+    /// Enables the configured backends. This must precede the first login.
+    pub fn start_backends(self: &Arc<Self>) -> anyhow::Result<()> {
+        let Some(backends) = load_backends(&self.config)? else {
+            return Ok(());
+        };
+        let broker = Arc::downgrade(self);
+        self.logins
+            .external
+            .get_or_init(|| External { backends, broker });
+        let logins = Arc::clone(&self.logins);
+        tokio::spawn(async move {
+            let mut period = tokio::time::interval(MAINTENANCE_PERIOD);
+            period.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+            while let Some(backends) = logins.backends() {
+                period.tick().await;
+                backends.maintain().await;
+            }
+        });
+        Ok(())
+    }
+
+    /// `None` if only internal users can log in.
+    pub fn backends(&self) -> Option<&Backends> {
+        self.logins.backends()
+    }
+
+    /// Whether internal users can use the APIs with their own permissions.
+    pub fn apis_accept_internal_users(&self) -> bool {
+        self.logins.chain(Protocol::Http).contains(&Entry::INTERNAL)
+    }
+
+    /// Returns the identity, and the entry of the chain that has accepted the login.
+    pub(super) async fn check_chain(
+        &self,
+        protocol: Protocol,
+        request: &LoginRequest,
+        from: IpAddr,
+        trace: &mut Trace,
+    ) -> Result<(Identity, Entry), Refusal> {
+        let mut refusals = Vec::<(Backend, Refusal)>::new();
+        for entry in self.entries_for(protocol, request) {
+            let name = entry.authn.name();
+            trace.note(|| format!("asking the {name} backend"));
+            match self.check_entry(entry, request, from, trace).await {
+                Ok(identity) => return Ok((identity, entry)),
+                Err(refusal) if self.backends().is_none() => return Err(refusal),
+                Err(refusal) => {
+                    trace.note(|| format!("{name}: {}", refusal.reason));
+                    refusals.push((entry.authn, refusal));
+                }
+            }
+        }
+        let mut error = refusals
+            .iter()
+            .map(|it| it.1.error)
+            .find(|it| it.is_temporary());
+        let reason = Vec::from_iter(
+            refusals
+                .iter()
+                .map(|it| format!("{}: {}", it.0.name(), it.1.reason)),
+        )
+        .join("; ");
+        // Guesses for an unknown name are throttled like those for an internal user, so that the
+        // responses do not reveal which users exist.
+        let has_internal = self
+            .logins
+            .chain(protocol)
+            .iter()
+            .any(|it| it.authn == Backend::Internal);
+        let was_skipped = has_internal && refusals.iter().all(|it| it.0 != Backend::Internal);
+        if was_skipped
+            && error.is_none()
+            && request.kind == LoginKind::Password
+            && !auth::is_token(&request.login.password)
+        {
+            error = self.check_in_turn(&request.login, from).await.err();
+        }
+        let error = error.unwrap_or(LoginError::Refused);
+        Err(if reason.is_empty() {
+            error.into()
+        } else {
+            Refusal { error, reason }
+        })
+    }
+
+    /// The entries that could accept this login. The login of an external user must not count as a
+    /// wrong guess of an internal password.
+    fn entries_for(&self, protocol: Protocol, request: &LoginRequest) -> Vec<Entry> {
+        let (login, topology) = (&request.login, self.topology());
+        let has_password = topology
+            .user(&login.user)
+            .is_some_and(|it| !it.row.password_hash.is_empty());
+        let applies = |entry: &Entry| match (entry.authn, request.kind) {
+            (backend, LoginKind::Token) => backend == Backend::OAuth2,
+            (Backend::OAuth2, _) => auth::is_token(&login.password),
+            (Backend::Internal, LoginKind::Password) => has_password || self.backends().is_none(),
+            _ => true,
+        };
+        self.logins
+            .chain(protocol)
+            .iter()
+            .copied()
+            .filter(applies)
+            .collect()
+    }
+
+    async fn check_entry(
+        &self,
+        entry: Entry,
+        request: &LoginRequest,
+        address: IpAddr,
+        trace: &mut Trace,
+    ) -> Result<Identity, Refusal> {
+        let mut account = None;
+        if entry.authn == Backend::Internal {
+            let identity = self.check_internal(request, address).await?;
+            if entry == Entry::INTERNAL {
+                return Ok(identity);
+            }
+            account = identity.account().cloned();
+        }
+        let (backends, topology) = (
+            self.backends().ok_or(LoginError::Refused)?,
+            self.topology.load_full(),
+        );
+        let attempt = Attempt {
+            request,
+            address,
+            topology: &topology,
+            now: now_millis(),
+        };
+        let user = Box::pin(backends.log_in(entry, account, attempt, trace)).await?;
+        Ok(self.logins.admit(user, address)?)
+    }
+
+    async fn check_internal(
+        &self,
+        request: &LoginRequest,
+        from: IpAddr,
+    ) -> Result<Identity, LoginError> {
+        let login = &request.login;
+        if request.kind == LoginKind::Certificate {
+            let user = self
+                .topology()
+                .user(&login.user)
+                .cloned()
+                .ok_or(LoginError::UnknownUser)?;
+            return auth::admit(&user, &self.logins.loopback_users, from);
+        }
+        // Without other backends, `at_once` has tried this already.
+        let known = self
+            .backends()
+            .and_then(|_| self.logins.accept_password(&self.topology(), login, from));
+        match known {
+            Some(identity) => Ok(identity),
+            None => self.check_in_turn(login, from).await,
+        }
+    }
+
+    /// Puts a question to a backend, and sends the decision to the session or operation.
+    #[cold]
+    pub(crate) fn ask_backend(&self, session: SessionId, inquiry: Inquiry) {
+        let Some(broker) = self
+            .logins
+            .external
+            .get()
+            .and_then(|it| it.broker.upgrade())
+        else {
+            return;
+        };
+        tokio::spawn(async move {
+            let Inquiry {
+                authorizer,
+                question,
+                token,
+            } = inquiry;
+            let decision = authorizer.decide(&question).await.ok().map(|it| it.0);
+            let event = Event::Authorized { token, decision };
+            if session == NODE {
+                broker.operations.settle(event);
+            } else {
+                broker.sessions.put(session, [event]);
+            }
+        });
+    }
+
+    /// Checks a permission outside a session.
+    pub(crate) async fn check_permission(
+        &self,
+        subject: &Subject,
+        vhost: &Arc<str>,
+        need: Need<'_>,
+    ) -> Result<(), Exception> {
+        let known = subject.allows(&self.topology(), vhost, need);
+        let is_allowed = match known {
+            Ok(is_allowed) => is_allowed,
+            Err(authorizer) => {
+                let question = Question::new(vhost, Some(need.into()));
+                let decided = authorizer.decide(&question).await;
+                decided.map_err(|_| external::unavailable())?.0.is_allowed
+            }
+        };
+        is_allowed
+            .then_some(())
+            .ok_or_else(|| need.refusal(subject.name(), vhost))
+    }
+}
+
+/// Asks the user's backend about these vhosts, so that [`Identity::may_enter`] knows them.
+pub async fn with_vhosts(identity: Identity, vhosts: Vec<Arc<str>>) -> Result<Identity, Exception> {
+    let Identity::External(mut user) = identity else {
+        return Ok(identity);
+    };
+    if let Some(authorizer) = user.authorizer().cloned() {
+        for some in vhosts.chunks(VHOSTS_AT_ONCE) {
+            let questions = Vec::from_iter(some.iter().map(|it| Question::new(it, None)));
+            let deciding = Vec::from_iter(questions.iter().map(|it| authorizer.decide(it)));
+            let decided = try_join_all(deciding)
+                .await
+                .map_err(|_| external::unavailable())?;
+            let allowed = some
+                .iter()
+                .zip(decided)
+                .filter(|(_, (it, _))| it.is_allowed);
+            Arc::make_mut(&mut user)
+                .allowed_vhosts
+                .extend(allowed.map(|it| Arc::clone(it.0)));
+        }
+    }
+    Ok(Identity::External(user))
+}

@@ -1,0 +1,161 @@
+//! Repeats a login and its permission checks for `warren auth explain`, and gives their reasons.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use warren_api::admin_v1::{AccessDecision, ExplainAccessResponse};
+use warren_backends::Trace;
+use warren_broker_core::auth::LoginRequest;
+use warren_broker_core::auth::access::{Access, AccessCache};
+use warren_broker_core::auth::external::{Authority, Question};
+use warren_broker_core::auth::identity::Identity;
+use warren_broker_core::auth::need::Need;
+use warren_broker_core::auth::subject::Subject;
+use warren_broker_core::topology::Topology;
+
+use super::Protocol;
+use crate::broker::Broker;
+
+impl Broker {
+    /// The decisions end with the first refusal.
+    pub async fn explain_access(
+        &self,
+        (protocol, from): (Protocol, IpAddr),
+        request: &LoginRequest,
+        questions: &[Question],
+    ) -> ExplainAccessResponse {
+        let mut trace = Trace::enabled();
+        let checked = self.check_chain(protocol, request, from, &mut trace).await;
+        let mut response = ExplainAccessResponse {
+            steps: trace.into_lines(),
+            ..Default::default()
+        };
+        let (identity, entry) = match checked {
+            Ok(accepted) => accepted,
+            Err(refusal) => {
+                response
+                    .decisions
+                    .push(decision("login".to_owned(), "", (false, refusal.reason)));
+                return response;
+            }
+        };
+        response.user = identity.user().map(ToString::to_string).unwrap_or_default();
+        response.tags = identity.tags().to_vec();
+        response.expires_at_ms = identity.external().and_then(|it| it.expires);
+        let accepted = (true, format!("accepted as {identity}"));
+        response
+            .decisions
+            .push(decision("login".to_owned(), entry.authn.name(), accepted));
+        let topology = self.topology.load_full();
+        for question in questions {
+            let (is_allowed, reason) = decide(&topology, &identity, question).await;
+            response.decisions.push(decision(
+                action(question),
+                entry.authz.name(),
+                (is_allowed, reason),
+            ));
+            if !is_allowed {
+                break;
+            }
+        }
+        response
+    }
+}
+
+fn decision(action: String, backend: &str, (allowed, reason): (bool, String)) -> AccessDecision {
+    AccessDecision {
+        action,
+        backend: backend.to_owned(),
+        allowed,
+        reason,
+    }
+}
+
+fn action(question: &Question) -> String {
+    let Some((access, resource, key)) = question.need.as_ref().map(|it| it.get().parts()) else {
+        return format!("vhost '{}'", question.vhost);
+    };
+    let kind = if key.is_some() {
+        "topic"
+    } else {
+        resource.kind()
+    };
+    let name = String::from_utf8_lossy(key.unwrap_or_else(|| resource.name()));
+    format!("{} {kind} '{name}'", access.name())
+}
+
+async fn decide(topology: &Topology, identity: &Identity, question: &Question) -> (bool, String) {
+    let (vhost, need) = (&question.vhost, question.need.as_ref().map(|it| it.get()));
+    let Some(subject) = identity
+        .subject()
+        .filter(|_| topology.vhost(vhost).is_some())
+    else {
+        return (false, "the vhost does not exist".to_owned());
+    };
+    let authority = identity.external().map(|it| &it.authority);
+    match authority {
+        Some(Authority::Scopes(scopes)) => match (scopes.find(vhost, need), need) {
+            (Some(scope), _) => (true, format!("the scope '{scope}' matches")),
+            (None, Some(Need::Topic { .. })) => (
+                false,
+                "no scope with a third part, for the routing key, matches".to_owned(),
+            ),
+            (None, _) => (false, "no scope matches".to_owned()),
+        },
+        Some(Authority::Remote(authorizer)) => match authorizer.decide(question).await {
+            Ok((decision, reason)) => (decision.is_allowed, reason),
+            Err(cause) => (false, format!("unavailable: {cause}")),
+        },
+        Some(Authority::Internal) | None => decide_internally(topology, &subject, question),
+    }
+}
+
+fn decide_internally(
+    topology: &Topology,
+    subject: &Subject,
+    question: &Question,
+) -> (bool, String) {
+    let (user, vhost) = (subject.name(), &question.vhost);
+    let Some(row) = topology.permission(user, vhost).map(|it| &it.row) else {
+        return (false, "the user has no permissions in the vhost".to_owned());
+    };
+    let Some(need) = question.need.as_ref().map(|it| it.get()) else {
+        return (true, "the user has permissions in the vhost".to_owned());
+    };
+    let pattern = match need {
+        Need::Resource(Access::Configure, _) => &row.configure,
+        Need::Resource(Access::Write, _) => &row.write,
+        Need::Resource(Access::Read, _) => &row.read,
+        Need::Topic {
+            access, exchange, ..
+        } => match topology
+            .grants(user, vhost)
+            .and_then(|it| it.topic(exchange))
+        {
+            Some(topic) if access == Access::Read => &topic.row.read,
+            Some(topic) => &topic.row.write,
+            None => {
+                return (
+                    true,
+                    "the user has no topic permission for the exchange".to_owned(),
+                );
+            }
+        },
+    };
+    let mut cache = AccessCache::new(Arc::clone(user), Arc::clone(vhost))
+        .with_client_id(question.client_id.clone());
+    let checked = match need {
+        Need::Resource(access, resource) => cache.check(topology, access, resource),
+        Need::Topic {
+            access,
+            exchange,
+            key,
+        } => cache.check_topic(topology, access, exchange, key),
+    };
+    let verb = if checked.is_ok() {
+        "matches"
+    } else {
+        "does not match"
+    };
+    (checked.is_ok(), format!("the pattern '{pattern}' {verb}"))
+}
