@@ -9,7 +9,8 @@ import pytest
 from tools import run, source_files
 
 SETTINGS = Path(__file__).with_name("pyproject.toml")
-PYTHON = [path for path in source_files("deploy", "tests/deploy", "tests/kubernetes") if path.suffix == ".py"]
+DIRECTORIES = ("deploy", "tests/auth", "tests/deploy", "tests/kubernetes")
+PYTHON = [path for path in source_files(*DIRECTORIES) if path.suffix == ".py"]
 
 
 def test_shell_scripts_pass_shellcheck() -> None:

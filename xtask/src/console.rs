@@ -8,6 +8,7 @@ use std::fs;
 use anyhow::{Result, ensure};
 use xtask_call::Call;
 
+use crate::python;
 use crate::workspace::Workspace;
 use crate::{ci, is_ci};
 
@@ -60,6 +61,10 @@ fn test(workspace: &Workspace, long: bool, playwright: Vec<String>) -> Result<()
         tests = tests.env("WARREN_BIN", warren.to_string_lossy());
     }
     if long {
+        // The test of single sign-on runs an OpenID provider from that suite's packages.
+        drop(python::interpreter(workspace, "auth")?);
+        let provider = workspace.target.join("tmp/python/bin/oidc-provider-mock");
+        let tests = tests.env("OIDC_PROVIDER", provider.to_string_lossy());
         tests.env("CONSOLE_LONG", "1").run()
     } else {
         tests.args(["--grep-invert", "@long"]).run()

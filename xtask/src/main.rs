@@ -2,6 +2,7 @@
 //!
 //! Every task prints each command before it runs it, so that any step can be repeated by hand.
 
+mod auth;
 mod bench;
 mod ci;
 mod codegen;
@@ -82,6 +83,9 @@ enum Task {
     Docker,
     /// Validate deploy/ without a cluster (needs helm, tofu and shellcheck)
     Deploy(deploy::Options),
+    /// Test OAuth 2, LDAP and HTTP logins against real servers (needs slapd)
+    #[command(disable_help_flag = true)]
+    Auth(Forwarded),
     /// Test the chart under load on the cluster in KUBECONFIG
     #[command(disable_help_flag = true)]
     Kubernetes(Forwarded),
@@ -139,6 +143,7 @@ fn run(task: Task) -> Result<()> {
         Task::Deny => deny::run(),
         Task::Docker => docker::run(),
         Task::Deploy(options) => deploy::validate(&options),
+        Task::Auth(Forwarded { arguments }) => auth::run(arguments),
         Task::Kubernetes(Forwarded { arguments }) => deploy::scenarios(arguments),
         Task::Package(options) => package::run(options),
         Task::Sim(options) => sim::run(&options),

@@ -174,6 +174,7 @@ pub(super) fn long(workspace: &Workspace, sim_profile: &str) -> Vec<Part> {
         ),
         upgrades(workspace, "[long]", &RELEASES[..RELEASES.len() - 1]),
         real("docker", "Docker files", own(&["docker"])),
+        real("auth", "authentication backends", own(&["auth"])),
         real("deploy-files", "deployment files", own(&["deploy"])),
         real(
             "deploy-servers",

@@ -1,0 +1,88 @@
+"""The HTTP backend: its requests, its cache, and an outage of its service."""
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from threading import Event
+
+import pytest
+
+from clients import allows, basic, connect, http, is_reported_down, mqtt, mqtt_packet, prepare, stomp
+from servers import Broker, Form, eventually, warren, web_service
+
+
+class Service:
+    def __init__(self, directory: Path, stack: ExitStack) -> None:
+        self.directory, self.stack = directory, stack
+        self.seen: list[tuple[str, Form]] = []
+        self.denied = {"wrong", "prod", "secret"}
+        self.running = Event()
+        self.running.set()
+
+    def respond(self, path: str, form: Form) -> tuple[int, str]:
+        self.seen.append((path, form))
+        self.running.wait()
+        return 200, "deny" if self.denied & set(form.values()) else "allow management" if path == "/user" else "allow"
+
+    def start(self, ttl: str) -> Broker:
+        url = self.stack.enter_context(web_service(self.respond))
+        self.stack.callback(self.running.set)
+        settings = f"auth_backends.1 = http\nauth_backends.2 = internal\nauth_cache.cache_ttl = {ttl}\n"
+        settings += "".join(f"auth_http.{it}_path = {url}/{it}\n" for it in ("user", "vhost", "resource", "topic"))
+        broker = self.stack.enter_context(warren(self.directory, settings))
+        prepare(broker)
+        return broker
+
+
+@pytest.fixture
+def service(tmp_path: Path) -> Iterator[Service]:
+    with ExitStack() as stack:
+        yield Service(tmp_path, stack)
+
+
+def test_service_gets_rabbitmqs_parameters_once_for_many_connections(service: Service) -> None:
+    broker = service.start("1h")
+    for _ in range(3):
+        with mqtt(broker, "ann", "hunter2") as (code, device):
+            device.sendall(mqtt_packet(0x32, b"", "a/b", "payload"))
+            assert (code, device.recv(4)[0]) == (0, 0x40)
+    user, client = {"username": "ann", "vhost": "/"}, {"client_id": "device"}
+    write = {**user, "tags": "management", "name": "amq.topic", "permission": "write"}
+    variables = {f"variable_map.{name}": value for name, value in (user | client).items()}
+    assert service.seen == [
+        ("/user", {**user, **client, "password": "hunter2"}),
+        ("/vhost", {**user, **client, "tags": "management", "ip": "127.0.0.1"}),
+        ("/resource", {**write, **client, "resource": "exchange"}),
+        ("/topic", {**write, **variables, "resource": "topic", "routing_key": "a.b"}),
+    ]
+    assert not broker.has_stored("hunter2")
+
+
+def test_service_decides_in_every_protocol_even_without_a_cache(service: Service) -> None:
+    broker, ann = service.start("0"), basic("ann", "x")
+    assert not allows(broker, "ann", "wrong", "open /") and not allows(broker, "ann", "x", "open prod")
+    for action in ("declare /", "get /", "bind / q amq.topic", "publish / amq.topic"):
+        assert [allows(broker, "ann", "x", f"{action} {name}") for name in ("q", "secret")] == [True, False]
+    assert [it["name"] for it in http(broker, "GET /api/vhosts", ann).json()] == ["/"]
+    for name, is_allowed in (("new", True), ("secret", False)):
+        assert (http(broker, f"PUT /api/queues/%2F/{name}", ann, {"durable": True}).status == 201) == is_allowed
+        message = {"properties": {}, "routing_key": name, "payload": "", "payload_encoding": "string"}
+        assert (http(broker, "POST /api/exchanges/%2F/amq.topic/publish", ann, message).status == 200) == is_allowed
+        with stomp(broker, "ann", "x") as (_, client):
+            client.sendall(f"SUBSCRIBE\nid:1\nreceipt:1\ndestination:/topic/{name}\n\n\0".encode())
+            assert (b"RECEIPT" in client.recv(4096)) == is_allowed
+
+
+def test_hanging_service_admits_no_user_and_stops_no_publisher(service: Service) -> None:
+    broker = service.start("0")
+    channel = connect(broker, "ann", "x").channel()
+    channel.confirm_delivery()
+    channel.basic_publish("", "q", b"")
+    service.running.clear()
+    assert http(broker, "GET /api/whoami", basic("bob", "x")).status == 503
+    assert is_reported_down(broker, "http") and allows(broker, "guest", "guest", "get / q")
+    channel.basic_publish("", "q", b"")
+    service.denied.add("amq.default")
+    service.running.set()
+    with pytest.raises(Exception, match="ACCESS_REFUSED"):
+        eventually(lambda: channel.basic_publish("", "q", b""))

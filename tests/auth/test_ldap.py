@@ -1,0 +1,104 @@
+"""The LDAP backend against OpenLDAP."""
+
+import os
+import signal
+from pathlib import Path
+
+import pytest
+
+from clients import CONSOLE, GUEST, allows, basic, http, is_reported_down, prepare
+from servers import HOST, SLAPD, eventually, slapd, warren
+
+pytestmark = pytest.mark.skipif(not SLAPD and "CI" not in os.environ, reason="slapd is not installed")
+
+
+def person(name: str) -> str:
+    escaped = name.replace(",", r"\,")
+    return f"dn: cn={escaped},o=test\nobjectClass: person\ncn: {name}\nsn: {name}.key\nuserPassword: hunter2\n"
+
+
+def group(name: str, *members: str) -> str:
+    lines = "".join(f"member: cn={member},o=test\n" for member in members)
+    return f"dn: cn={name},o=test\nobjectClass: groupOfNames\ncn: {name}\n{lines}"
+
+
+ENTRIES = "\n".join(
+    [
+        "dn: o=test\nobjectClass: organization\no: test\n",
+        *map(person, ("ann", "bob", "doe, j", "service")),
+        group("prod-users", "ann", r"doe\, j"),
+        # These two groups contain each other.
+        group("team", "ann", "operators"),
+        group("operators", "team"),
+    ]
+)
+BASE = f"auth_ldap.servers.1 = {HOST}\nauth_cache.cache_ttl = 0\nauth_backends.2 = internal\n"
+QUERIES = """
+auth_backends.1 = ldap
+auth_ldap.group_lookup_base = o=test
+auth_ldap.queries.vhost_access = {'or', [{in_group, "cn=${vhost}-users,o=test"}, {equals, "${vhost}", "/"}]}
+auth_ldap.queries.resource_access = '''
+    {for, [{permission, configure, {match, "${name}", "^${username}-"}},
+           {permission, write, {exists, "${user_dn}"}}]}
+'''
+auth_ldap.queries.topic_access = {equals, "${routing_key}", {attribute, "${user_dn}", "sn"}}
+auth_ldap.queries.tags = [{monitoring, {in_group_nested, "CN=Operators, O=test"}}]
+"""
+PATTERN = "auth_ldap.user_dn_pattern = cn=${username},o=test\n"
+LOOKUP = "auth_ldap.dn_lookup_attribute = cn\nauth_ldap.dn_lookup_base = o=test\n"
+SERVICE = "".join(
+    f"auth_ldap.{key}.user_dn = cn=service,o=test\nauth_ldap.{key}.password = hunter2\n"
+    for key in ("dn_lookup_bind", "other_bind")
+)
+MODES = {
+    "plain": PATTERN,
+    "tls": f"{LOOKUP}{SERVICE}auth_ldap.use_ssl = true\n",
+    "starttls": f"{LOOKUP}{PATTERN.replace('_dn_', '_bind_')}auth_ldap.use_starttls = true\n",
+}
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_groups_and_attributes_decide(mode: str, tmp_path: Path) -> None:
+    with slapd(tmp_path, ENTRIES) as (plain, tls, _):
+        server = f"auth_ldap.port = {tls if mode == 'tls' else plain}\n"
+        server += f"auth_ldap.ssl_options.cacertfile = {tmp_path}/ldap.pem\n"
+        with warren(tmp_path, BASE + QUERIES + MODES[mode] + server) as broker:
+            prepare(broker)
+            for user, password in (("ann", ""), ("ann", "wrong"), ("an*", "hunter2"), (r"\61nn", "hunter2")):
+                assert not allows(broker, user, password, "open /"), user
+            for action in ("open prod", "declare / ann-1", "publish / amq.topic ann.key"):
+                assert [allows(broker, user, "hunter2", action) for user in ("ann", "bob")] == [True, False], action
+            assert allows(broker, "doe, j", "hunter2", "open prod") and not allows(broker, "ann", "hunter2", "get / q")
+            assert http(broker, "GET /api/nodes", basic("bob", "hunter2")).status == 401
+            session = http(broker, "POST /api/session", CONSOLE, {"username": "ann", "password": "hunter2"})
+            assert http(broker, "GET /api/nodes", {"Cookie": session.cookie}).status == 200
+            explained = broker.command("auth", "explain", "--login=bob", "--vhost=prod", stdin="hunter2")
+            assert "REFUSED by ldap: in_group 'cn=prod-users,o=test' is false" in explained.stdout
+            assert not broker.has_stored("hunter2")
+
+
+def test_directory_checks_passwords_of_internal_accounts_and_its_outage_is_temporary(tmp_path: Path) -> None:
+    chain = "auth_backends.1.authn = ldap\nauth_backends.1.authz = internal\n"
+    with (
+        slapd(tmp_path, ENTRIES) as (port, _, server),
+        warren(tmp_path, f"{BASE}{PATTERN}{chain}auth_ldap.port = {port}") as broker,
+    ):
+        prepare(broker)
+        http(broker, "PUT /api/users/ann", GUEST, {"password_hash": "", "tags": "management"})
+        http(broker, "PUT /api/permissions/%2F/ann", GUEST, {"configure": "", "write": "", "read": "q"})
+        assert allows(broker, "ann", "hunter2", "get / q") and not allows(broker, "ann", "hunter2", "declare / q")
+        assert not allows(broker, "bob", "hunter2", "open /")
+        server.send_signal(signal.SIGSTOP)
+        assert http(broker, "GET /api/whoami", basic("ann", "hunter2")).status == 503
+        assert is_reported_down(broker, "ldap") and allows(broker, "guest", "guest", "get / q")
+        server.send_signal(signal.SIGCONT)
+        eventually(lambda: not is_reported_down(broker, "ldap"))
+
+
+def test_server_with_an_untrusted_certificate_admits_no_user(tmp_path: Path) -> None:
+    with (
+        slapd(tmp_path, ENTRIES) as (_, port, _server),
+        warren(tmp_path, f"{BASE}{QUERIES}{MODES['tls']}auth_ldap.port = {port}") as broker,
+    ):
+        assert http(broker, "GET /api/whoami", basic("ann", "hunter2")).status == 503
+        assert "invalid peer certificate" in broker.command("doctor").stdout
