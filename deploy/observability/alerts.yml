@@ -188,6 +188,13 @@ groups:
         annotations:
           summary: "{{ or $labels.pod $labels.instance }} dropped records of the audit trail {{ $labels.trail }}."
           runbook: docs/operate/runbook.md#warrenauditrecordsdropped
+      - alert: WarrenAuthProviderDown
+        expr: warren_auth_provider_up == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ or $labels.pod $labels.instance }} cannot use the authentication provider {{ $labels.provider }}."
+          runbook: docs/operate/runbook.md#warrenauthproviderdown
       - alert: WarrenDefinitionsNotImported
         expr: warren_definitions_reload_failed == 1
         for: 5m

@@ -118,6 +118,7 @@ NODE_CASES: dict[str, Case] = {
         {"warren_backup_messages_last_success_timestamp_seconds": f"{600 - 2 * 86400}x70"},
     ),
     "WarrenAuditRecordsDropped": (9, 10, {'warren_audit_records_dropped_total{trail="logins"}': TURNS_ON}),
+    "WarrenAuthProviderDown": (14, 15, {'warren_auth_provider_up{provider="ldap"}': TURNS_OFF}),
     "WarrenDefinitionsNotImported": (14, 15, {"warren_definitions_reload_failed": TURNS_ON}),
     "WarrenPatternsDisabled": (14, 15, {"warren_disabled_patterns": TURNS_ON}),
     "WarrenMessageFlowImpaired": (

@@ -21,6 +21,9 @@ EVERYTHING = (
     "--set=backup.s3.url=s3://bucket/prefix,backup.s3.existingSecret=s3,backup.s3.endpoint=http://127.0.0.1:1",
     "--set=protocols={mqtt,stomp,web-mqtt,web-stomp}",
     "--set=backup.messages=true,backup.encryptionSecret=backup",
+    "--set=auth.backends={internal,oauth2},auth.oauth2.issuer=https://127.0.0.1:1,auth.oauth2.resource_server_id=mq",
+    "--set=auth.console.enabled=true,auth.console.client_id=console,auth.providerSecret=provider",
+    "--set=auth.console.client_secret_file=/etc/warren/provider/client-secret",
     "--set=priorityClassName=high,nodeSelector.disk=ssd,imagePullSecrets[0].name=registry,podLabels.team=a",
     "--set=ingress.enabled=true,ingress.host=warren.example.com,ingress.className=edge,ingress.tlsSecret=edge",
     f"--set-file=definitions.json={DEPLOY}/terraform/environments/definitions.json",
@@ -63,6 +66,7 @@ def test_warren_accepts_the_configuration(values: tuple[str, ...], tmp_path: Pat
     secrets = {name: it["data"] for name, it in objects.items() if it["kind"] == "Secret"}
     secrets["Secret/warren-s3"] = {"AWS_ACCESS_KEY_ID": "a2V5", "AWS_SECRET_ACCESS_KEY": "a2V5"}
     secrets["Secret/warren-backup"] = {"key": "a2V5" * 12}
+    secrets["Secret/warren-provider"] = {"client-secret": "a2V5"}
     for name, data in secrets.items():
         directory = tmp_path / name.removeprefix("Secret/warren-")
         directory.mkdir(mode=0o700)

@@ -17,6 +17,15 @@ auth:
   password: ""
   # A Secret with the keys `password` and `cluster-secret` (at least 16 characters).
   existingSecret: ""
+  # The chain of docs/operate/authentication.md, such as [internal, oauth2].
+  backends: []
+  # The keys auth_oauth2.*, auth_ldap.*, auth_http.* and management.oauth_*, without these prefixes.
+  oauth2: {}
+  ldap: {}
+  http: {}
+  console: {}
+  # A Secret with the files that those keys name. It is mounted at /etc/warren/provider.
+  providerSecret: ""
 
 gitOps:
   # Set this for Argo CD and other tools that only render the chart. It requires existing Secrets,

@@ -15,6 +15,9 @@
 cluster_name: {{ printf "%s.%s" (include "warren.sharedName" .) .Release.Namespace | toJson }}
 default_user: {{ .Values.auth.username | toJson }}
 default_pass_file: /etc/warren/auth/password
+{{- with .Values.auth.backends }}
+auth_backends: {{ toJson . }}
+{{- end }}
 warren.cluster.secret_file: /etc/warren/auth/cluster-secret
 warren.cluster.rejoin: true
 warren.backup.time: {{ .Values.backup.time | toJson }}
@@ -73,6 +76,9 @@ management.tcp.ip: "127.0.0.1"
 {{/* The nodes' configuration file. JSON's strings, numbers and lists are valid TOML. */}}
 {{- define "warren.config" -}}
 {{- $settings := include "warren.settings" . | fromYaml -}}
+{{- range $name, $prefix := dict "oauth2" "auth_oauth2." "ldap" "auth_ldap." "http" "auth_http." "console" "management.oauth_" -}}
+  {{- include "warren.flatten" (dict "into" $settings "from" (index $.Values.auth $name | default dict) "prefix" $prefix) -}}
+{{- end -}}
 {{- include "warren.flatten" (dict "into" $settings "from" .Values.config "prefix" "") -}}
 {{- include "warren.allowShovels" (dict "settings" $settings "root" .) -}}
 {{- range $key, $value := $settings }}

@@ -124,6 +124,9 @@ spec:
             {{- if .Values.backup.encryptionSecret }}
             - {name: backup, mountPath: /etc/warren/backup}
             {{- end }}
+            {{- if .Values.auth.providerSecret }}
+            - {name: provider, mountPath: /etc/warren/provider}
+            {{- end }}
             {{- with .Values.extraVolumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -163,6 +166,12 @@ spec:
         {{- end }}
         {{- with .Values.backup.encryptionSecret }}
         - name: backup
+          secret:
+            secretName: {{ quote . }}
+            defaultMode: 288 # 0440
+        {{- end }}
+        {{- with .Values.auth.providerSecret }}
+        - name: provider
           secret:
             secretName: {{ quote . }}
             defaultMode: 288 # 0440
