@@ -1,21 +1,23 @@
 import { useLayoutEffect } from "preact/hooks";
+import { resource } from "~/api/client";
+import { useQuery } from "~/api/useQuery";
 import { Button } from "~/components/Button";
 import { TextField } from "~/components/forms/TextField";
 import { useSubmit } from "~/components/forms/useSubmit";
 import { Notice } from "~/components/Notice";
 import { logIn } from "~/state/session";
+import { startSignOn } from "~/state/signOn";
 
 export function LoginPage({ notice }: { notice?: string }) {
-  const { busy, failure, onSubmit } = useSubmit((form) =>
-    logIn(form.text("username"), form.text("password")),
-  );
+  const { password = true, providers = [] } =
+    useQuery(resource("/api/sign-on"), { live: false }).data ?? {};
   useLayoutEffect(() => {
     document.title = "Log in · Warren";
-    document.querySelector("input")?.focus();
-  }, []);
+    document.querySelector<HTMLElement>(password ? "input" : "button")?.focus();
+  }, [password]);
   return (
     <main class="login">
-      <form class="card stack" method="post" onSubmit={onSubmit}>
+      <div class="card stack">
         <img src="icon.svg" alt="" width="40" height="40" />
         <div>
           <h1>Log in to Warren</h1>
@@ -26,19 +28,50 @@ export function LoginPage({ notice }: { notice?: string }) {
             {notice}
           </Notice>
         )}
-        <TextField label="Username" name="username" autoComplete="username" required />
-        <TextField
-          label="Password"
-          name="password"
-          type="password"
-          autoComplete="current-password"
-          required
-        />
-        {failure}
-        <Button submit primary>
-          {busy ? "Logging in…" : "Log in"}
-        </Button>
-      </form>
+        {providers.map(({ id, label }) => (
+          <SignOnForm
+            key={id}
+            id={id}
+            label={label ?? (providers.length > 1 ? id : "single sign-on")}
+          />
+        ))}
+        {password && <PasswordForm />}
+        {!password && providers.length === 0 && (
+          <p>Passwords are disabled. Open the console through your organisation's login proxy.</p>
+        )}
+      </div>
     </main>
+  );
+}
+
+function SignOnForm({ id, label }: { id: string; label: string }) {
+  const { failure, onSubmit } = useSubmit(() => startSignOn(id));
+  return (
+    <form class="stack" method="post" onSubmit={onSubmit}>
+      <Button submit primary>{`Log in with ${label}`}</Button>
+      {failure}
+    </form>
+  );
+}
+
+function PasswordForm() {
+  const { busy, failure, onSubmit } = useSubmit((form) =>
+    logIn(form.text("username"), form.text("password")),
+  );
+  return (
+    <form class="stack" method="post" onSubmit={onSubmit}>
+      <TextField label="Username" name="username" autoComplete="username" required />
+      <TextField
+        label="Password"
+        name="password"
+        type="password"
+        autoComplete="current-password"
+        required
+      />
+      {failure}
+      <Button submit primary>
+        {busy ? "Logging in…" : "Log in"}
+      </Button>
+    </form>
   );
 }

@@ -17,7 +17,8 @@ export function SessionsCard({ user }: { user: string }) {
       label: "Address",
       cell: (row) => (
         <>
-          {row.address} {row.current && <Badge tone="accent">this browser</Badge>}
+          {row.address} {row.realm && <Badge>{row.realm}</Badge>}{" "}
+          {row.current && <Badge tone="accent">this browser</Badge>}
         </>
       ),
     },
