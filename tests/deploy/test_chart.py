@@ -24,6 +24,7 @@ EVERYTHING = (
     "--set=auth.backends={internal,oauth2},auth.oauth2.issuer=https://127.0.0.1:1,auth.oauth2.resource_server_id=mq",
     "--set=auth.console.enabled=true,auth.console.client_id=console,auth.providerSecret=provider",
     "--set=auth.console.client_secret_file=/etc/warren/provider/client-secret",
+    "--set=auth.ldap.other_bind.password_file=/etc/warren/provider/client-secret",
     "--set=priorityClassName=high,nodeSelector.disk=ssd,imagePullSecrets[0].name=registry,podLabels.team=a",
     "--set=ingress.enabled=true,ingress.host=warren.example.com,ingress.className=edge,ingress.tlsSecret=edge",
     f"--set-file=definitions.json={DEPLOY}/terraform/environments/definitions.json",

@@ -76,8 +76,13 @@ impl Config {
             } else {
                 format!("{prefix}.{name}")
             };
-            // `log.file` is both a key and the prefix of other keys.
-            let is_section = key == "log.file" && value.is_table();
+            // These keys are also prefixes of other keys.
+            let prefixes = [
+                "log.file",
+                "auth_ldap.dn_lookup_bind",
+                "auth_ldap.other_bind",
+            ];
+            let is_section = prefixes.contains(&key.as_str()) && value.is_table();
             let refused = |cause| Error::Value {
                 place: place.to_owned(),
                 key: key.clone(),

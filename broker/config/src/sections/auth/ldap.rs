@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use warren_broker_core::definitions::links::TlsFiles;
 
-use super::{UNKNOWN, each_member, timeout};
+use super::timeout;
 use crate::keys::{Section, key, put, put_some};
 use crate::ldap_query::{self, Query};
 use crate::units::Unit;
@@ -184,9 +184,7 @@ fn set_account(
         ("password", _) => put(text(value), &mut account.get_or_insert_default().password),
         ("", Some("as_user")) => put(Ok(None), account),
         ("", Some("anon")) => put_some(Ok(Account::default()), account),
-        ("", None) => each_member(value, |part, value| set_account(account, part, value)),
-        ("", Some(_)) => Err("expected as_user or anon".to_owned()),
-        _ => Err(UNKNOWN.to_owned()),
+        _ => Err("expected as_user or anon".to_owned()),
     }
 }
 
