@@ -25,7 +25,7 @@ use std::sync::Arc;
 
 use warren_protocol::stomp::{HEARTBEAT, Version};
 
-use self::connect::Connecting;
+use self::connect::{Connecting, SILENT_INTERVALS};
 use self::input::PartialFrame;
 use self::queues::Stage;
 use self::receipts::Receipts;
@@ -59,6 +59,8 @@ pub struct StompSession {
     name: String,
     connecting: Option<Box<Connecting>>,
     partial: Option<Box<PartialFrame>>,
+    /// The unconsumed bytes that are known to be an incomplete head.
+    head_bytes_seen: usize,
     wait: Option<Wait>,
     /// The results of the operations that the current frame has already run.
     results: Vec<(Stage, Result<Answer, Exception>)>,
@@ -68,6 +70,8 @@ pub struct StompSession {
     /// The holder numbers of the subscriptions that their shards are stopping.
     detaching: BTreeMap<Token, u32>,
     transactions: BTreeMap<Box<[u8]>, Transaction>,
+    /// The error for which the server has closed the connection.
+    failure: Option<String>,
 }
 
 /// The response that has to arrive before reading continues.
@@ -100,12 +104,14 @@ impl StompSession {
             name: String::new(),
             connecting: None,
             partial: None,
+            head_bytes_seen: 0,
             wait: None,
             results: Vec::new(),
             receipts: Receipts::default(),
             subscriptions: BTreeMap::new(),
             detaching: BTreeMap::new(),
             transactions: BTreeMap::new(),
+            failure: None,
         }
     }
 }
@@ -133,7 +139,10 @@ impl Handler for StompSession {
     }
 
     fn describe(&self, info: &mut SessionInfo) {
+        let of_client = self.client.heartbeat.silence_max_ms() / SILENT_INTERVALS / 1000;
+        info.heartbeat = info.heartbeat.max(of_client);
         info.channels.push(self.channel.info());
+        info.failure.clone_from(&self.failure);
     }
 
     fn read(&mut self, input: &[u8], cx: &mut StepContext<'_, '_>) -> usize {
@@ -194,6 +203,12 @@ impl Handler for StompSession {
 
     fn fail(&mut self, error: Exception, _cause: Cause, cx: &mut StepContext<'_, '_>) {
         self.refuse(&error.into(), None, cx);
+    }
+
+    fn timed_out(&mut self, cx: &mut StepContext<'_, '_>) {
+        let text = format!("the client sent nothing for {SILENT_INTERVALS} heartbeat intervals");
+        self.failure = Some(text);
+        self.abort(cx);
     }
 
     fn release(&mut self, cx: &mut StepContext<'_, '_>) {
