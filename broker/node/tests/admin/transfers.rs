@@ -5,6 +5,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
+use warren_broker_core::auth::subject::Subject;
 use warren_broker_core::operations::{Actor, Operation};
 use warren_protocol::ReplyCode;
 
@@ -48,7 +49,7 @@ fn holding(messages: u32) -> Value {
 
 fn caller(user: Option<&str>) -> Caller {
     Caller {
-        user: user.map(Into::into),
+        user: user.map(|name| Subject::Internal(name.into())),
         vhost: "/".into(),
         address: "127.0.0.1:1".parse().expect("an address"),
     }

@@ -251,10 +251,7 @@ fn topic_permission_applies_to_the_whole_of_a_long_topic() {
 fn open_as(rig: &mut Rig, identity: Identity) -> usize {
     let client = rig.accept(V5);
     rig.world.session(client).trust(identity);
-    rig.send(
-        client,
-        warren_protocol::mqtt::Packet::Connect(clean(V5, "d1")),
-    );
+    rig.send(client, Packet::Connect(clean(V5, "d1")));
     client
 }
 
