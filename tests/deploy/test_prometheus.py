@@ -118,8 +118,8 @@ def test_every_dashboard_query_and_every_metric_of_the_alerts_has_data(cluster: 
             query.replace("$namespace", ".*").replace("$job", "warren").replace("$__rate_interval", "1m")
         )
 
-    # These two appear only after a refusal, and with `warren.definitions.watch`.
-    conditional = {"warren_connections_refused_total", "warren_definitions_reload_failed"}
+    # These appear only after a refusal, with `warren.definitions.watch`, and with an external backend.
+    conditional = {"warren_connections_refused_total", "warren_definitions_reload_failed", "warren_auth_provider_up"}
     for metric in set(re.findall(r"\b(?:warren[_:]|rabbitmq_)[\w:]+", RULES)) - conditional:
         cluster.await_data(metric)
 
