@@ -284,3 +284,25 @@ fn token_with_any_scope_is_accepted_until_one_byte_changes() {
         assert!(accept(&token).is_none());
     });
 }
+
+#[tokio::test]
+async fn key_verifies_only_with_its_own_algorithm_and_purpose() {
+    let padded = format!("{}=", URL_SAFE_NO_PAD.encode(pair(2).public_key()));
+    for (name, value, is_accepted) in [
+        ("x", json!(padded), true),
+        ("key_ops", json!(["verify"]), true),
+        ("key_ops", json!(["encrypt"]), false),
+        ("use", json!("enc"), false),
+        ("alg", json!("RS256"), false),
+    ] {
+        let mut key = jwk(2);
+        key[name] = value;
+        let keys = json!({"keys": [key]}).to_string();
+        let server = mock::Server::start(None, move |_| mock::response(200, keys.clone())).await;
+        let server = server.expect("listens");
+        let url = format!("http://{}/", server.address);
+        let backends = oauth2(&[("auth_oauth2.jwks_uri", url.as_str())]);
+        let result = log_in(&backends, "", &token(2, Default::default())).await;
+        assert_eq!(result.is_ok(), is_accepted, "{name}");
+    }
+}

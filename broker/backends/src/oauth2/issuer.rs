@@ -70,14 +70,9 @@ impl Issuer {
         token: &Token<'_>,
         other_issuers: &[String],
     ) -> Result<bool, String> {
-        let (algorithm, allowed) = (&token.header.alg, &self.config.algorithms);
-        if !oauth2::ALGORITHMS.contains(&algorithm.as_str())
-            || !(allowed.is_empty() || allowed.contains(algorithm))
-        {
-            return Err(format!(
-                "the algorithm '{:.20}' is not accepted",
-                algorithm.escape_debug().to_string()
-            ));
+        let (algorithm, allowed) = (token.header.alg, &self.config.algorithms);
+        if !allowed.is_empty() && !allowed.contains(&format!("{algorithm:?}")) {
+            return Err(format!("the algorithm {algorithm:?} is not accepted"));
         }
         let (configured, published) = (self.configured.load(), self.published.load());
         let key = match token

@@ -3,6 +3,7 @@
 //! Invariant: a login stores nothing. Only the user's connection keeps the result.
 
 mod claims;
+mod crypto;
 mod issuer;
 mod key;
 pub(crate) mod sign_on;
@@ -31,6 +32,7 @@ pub(crate) struct OAuth2 {
 
 impl OAuth2 {
     pub(crate) fn new(config: &Auth, tls: TlsLoader) -> Result<Self, String> {
+        crypto::install();
         let mut issuers = BTreeMap::new();
         for (name, provider) in config.oauth2.providers() {
             let issuer = Issuer::new(&name, provider, tls)?;
@@ -98,7 +100,7 @@ impl OAuth2 {
         }
         trace.note(|| {
             format!(
-                "the {} signature is valid for the resource server '{}'",
+                "the {:?} signature is valid for the resource server '{}'",
                 token.header.alg, server.id
             )
         });

@@ -1,11 +1,9 @@
-//! Splits a JSON Web Token in compact form (RFC 7515 and 7519), and checks its times.
+//! Decodes a JSON Web Token in compact form (RFC 7515 and 7519), and checks its times.
 //!
 //! Invariant: the header only selects among configured keys. Keys and URLs in it are never used.
 
-use base64::Engine as _;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use serde::Deserialize;
-use serde::de::{DeserializeOwned, IgnoredAny};
+use jsonwebtoken::dangerous::insecure_decode;
+use jsonwebtoken::{Header, TokenData};
 use serde_json::{Map, Value};
 
 const TOKEN_BYTES_MAX: usize = 32 << 10;
@@ -20,18 +18,7 @@ pub(super) struct Token<'a> {
     pub(super) claims: Claims,
     /// The part that the signature covers.
     pub(super) message: &'a [u8],
-    pub(super) signature: Vec<u8>,
-}
-
-#[derive(Deserialize)]
-pub(super) struct Header {
-    pub(super) alg: String,
-    pub(super) kid: Option<String>,
-    crit: Option<IgnoredAny>,
-}
-
-fn json<T: DeserializeOwned>(part: &[u8]) -> Option<T> {
-    serde_json::from_slice(&URL_SAFE_NO_PAD.decode(part).ok()?).ok()
+    pub(super) signature: &'a str,
 }
 
 impl<'a> Token<'a> {
@@ -42,17 +29,19 @@ impl<'a> Token<'a> {
                 token.len()
             ));
         }
-        let [header, claims, signature] = Vec::from_iter(token.splitn(4, |it| *it == b'.'))[..]
-        else {
-            return Err("the token is not a signed JSON Web Token".to_owned());
-        };
+        let parts = str::from_utf8(token)
+            .ok()
+            .and_then(|it| it.rsplit_once('.'));
+        let (message, signature) = parts.ok_or("the token is not a signed JSON Web Token")?;
+        // The audience selects the keys, so the claims are needed before the verification. The
+        // parser's error could quote the token.
+        let TokenData { header, claims } = insecure_decode::<Claims>(token)
+            .map_err(|_| "the token is malformed, or its algorithm is not accepted")?;
         let token = Self {
-            message: &token[..header.len() + 1 + claims.len()],
-            header: json(header).ok_or("the token's header is malformed")?,
-            claims: json(claims).ok_or("the token's claims are malformed")?,
-            signature: URL_SAFE_NO_PAD
-                .decode(signature)
-                .map_err(|_| "the token's signature is malformed")?,
+            header,
+            claims,
+            message: message.as_bytes(),
+            signature,
         };
         match token.header.crit {
             Some(_) => Err("the token's header 'crit' demands an unsupported extension".to_owned()),
