@@ -146,9 +146,8 @@ def slapd(directory: Path, entries: str) -> Iterator[tuple[int, int, subprocess.
     assert SLAPD, "slapd is not installed"
     (directory / "ldap").mkdir()
     request = "req -x509 -newkey rsa:2048 -nodes -keyout ldap.key -out ldap.pem -subj /CN=ldap -addext"
-    subprocess.run(
-        ["openssl", *request.split(), f"subjectAltName=IP:{HOST}"], cwd=directory, check=True, capture_output=True
-    )
+    names = f"subjectAltName=IP:{HOST},DNS:ldap.test"
+    subprocess.run(["openssl", *request.split(), names], cwd=directory, check=True, capture_output=True)
     lines = [
         "include /etc/ldap/schema/core.schema",
         "modulepath /usr/lib/ldap",

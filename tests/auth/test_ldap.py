@@ -102,3 +102,14 @@ def test_server_with_an_untrusted_certificate_admits_no_user(tmp_path: Path) -> 
     ):
         assert http(broker, "GET /api/whoami", basic("ann", "hunter2")).status == 503
         assert "invalid peer certificate" in broker.command("doctor").stdout
+
+
+@pytest.mark.parametrize(("name", "status"), [("ldap.test", 200), ("other.test", 503)])
+def test_certificate_must_have_the_configured_server_name(name: str, status: int, tmp_path: Path) -> None:
+    options = (f"cacertfile = {tmp_path}/ldap.pem", f"sni = {name}", "versions.1 = tlsv1.2", "depth = 0")
+    tls = "".join(f"auth_ldap.ssl_options.{it}\n" for it in options)
+    with (
+        slapd(tmp_path, ENTRIES) as (_, port, _server),
+        warren(tmp_path, f"{BASE}{QUERIES}{MODES['tls']}{tls}auth_ldap.port = {port}") as broker,
+    ):
+        assert http(broker, "GET /api/whoami", basic("ann", "hunter2")).status == status

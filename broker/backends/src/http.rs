@@ -47,8 +47,13 @@ impl Service {
         Ok(Arc::new(Self {
             provider: Provider::new("http".to_owned(), config.timeout, REQUESTS_MAX),
             caches_refusals: auth.caches_refusals,
-            client: Client::with_tls(tls(&config.tls)?, config.timeout, REQUESTS_MAX)
-                .with_response_limit(RESPONSE_BYTES_MAX),
+            client: Client::with_tls(
+                tls(&config.tls)?,
+                config.tls.server_name(),
+                config.timeout,
+                REQUESTS_MAX,
+            )
+            .with_response_limit(RESPONSE_BYTES_MAX),
             cache: Cache::new(auth.cache_ttl, auth.cache_entries_max),
             config,
         }))

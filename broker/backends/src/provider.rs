@@ -6,10 +6,10 @@ use std::time::Duration;
 use metrics::{Counter, Gauge, counter, describe_counter, describe_gauge, gauge};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
-use warren_broker_core::definitions::links::TlsFiles;
+use warren_config::auth::Tls;
 
 /// Builds a TLS client from the files that a backend's options name.
-pub type TlsLoader = fn(&TlsFiles) -> Result<rustls::ClientConfig, String>;
+pub type TlsLoader = fn(&Tls) -> Result<rustls::ClientConfig, String>;
 
 /// The minimum time between two warnings about one provider.
 const WARNING_PERIOD: Duration = Duration::from_secs(30);

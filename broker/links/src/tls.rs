@@ -27,7 +27,8 @@ fn load(
     host: String,
 ) -> Result<(TlsConnector, ServerName<'static>), String> {
     let options = config.link_tls(files)?;
-    let client = warren_runtime::tls::client_config(&options, &config.amqp_client.tls_versions);
+    let client =
+        warren_runtime::tls::client_config(&options, &config.amqp_client.tls_versions, None);
     let client = client.map_err(|error| format!("{error:#}"))?;
     let name = match options.server_name {
         Some(links::ServerName::Named(name)) => name,

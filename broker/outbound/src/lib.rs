@@ -18,9 +18,10 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::{Body as _, Incoming};
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
+use hyper_rustls::{FixedServerNameResolver, HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
+use rustls::pki_types::{DnsName, ServerName};
 use tokio::time::{Instant, timeout_at};
 
 use self::trust::tls_config;
@@ -88,21 +89,30 @@ impl Client {
     /// The CA file cannot be read, or contains no certificate.
     pub fn new(options: &Options) -> Result<Self, Error> {
         let tls = tls_config(options.ca_file.as_deref())?;
-        let client = Self::with_tls(tls, options.timeout, IDLE_CONNECTIONS_PER_HOST);
+        let client = Self::with_tls(tls, None, options.timeout, IDLE_CONNECTIONS_PER_HOST);
         Ok(client.with_response_limit(options.response_bytes_max))
     }
 
     /// A client with the caller's TLS settings, and the default limit for responses.
-    pub fn with_tls(tls: rustls::ClientConfig, timeout: Duration, idle_max: usize) -> Self {
+    /// `server_name` replaces the URL's host in the TLS handshake.
+    pub fn with_tls(
+        tls: rustls::ClientConfig,
+        server_name: Option<DnsName<'static>>,
+        timeout: Duration,
+        idle_max: usize,
+    ) -> Self {
         let mut tcp = HttpConnector::new();
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
         tcp.set_connect_timeout(Some(timeout.min(CONNECT_TIMEOUT_MAX)));
-        let connector = HttpsConnectorBuilder::new()
+        let mut builder = HttpsConnectorBuilder::new()
             .with_tls_config(tls)
-            .https_or_http()
-            .enable_http1()
-            .wrap_connector(tcp);
+            .https_or_http();
+        if let Some(name) = server_name {
+            let resolver = FixedServerNameResolver::new(ServerName::DnsName(name));
+            builder = builder.with_server_name_resolver(resolver);
+        }
+        let connector = builder.enable_http1().wrap_connector(tcp);
         let pool = hyper_util::client::legacy::Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(IDLE_TIMEOUT)

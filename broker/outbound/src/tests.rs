@@ -111,6 +111,15 @@ async fn https_requires_a_trusted_ca_and_a_matching_name() {
     assert!(text.contains("not signed by a trusted CA"), "{text}");
     let text = error(&trusting, &format!("https://127.0.0.1:{port}/")).await;
     assert!(text.contains("not valid for name"), "{text}");
+    let tls = tls_config(Some(&path)).expect("reads");
+    let named = Client::with_tls(
+        tls,
+        DnsName::try_from("localhost").ok(),
+        trusting.timeout,
+        1,
+    );
+    let request = Request::get(format!("https://127.0.0.1:{port}/")).body(Bytes::new());
+    assert!(named.send(request.expect("a URL")).await.is_ok());
     std::fs::remove_file(&path).expect("removes");
 }
 

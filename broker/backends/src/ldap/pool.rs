@@ -9,7 +9,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use ldap3::{LdapConnAsync, LdapConnSettings, LdapResult, Scope, SearchEntry};
+use ldap3::{LdapConnAsync, LdapConnSettings, LdapResult, Scope, SearchEntry, StdStream};
+use tokio::net::TcpStream;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout};
 use warren_config::auth::ldap::{Account, Ldap};
@@ -29,7 +30,8 @@ const INVALID_CREDENTIALS: u32 = 49;
 const UNWILLING: u32 = 53;
 
 pub(super) struct Pool {
-    urls: Vec<String>,
+    /// The address of each server, and a URL with the name that its certificate must have.
+    servers: Vec<(String, String)>,
     tls: Option<Arc<rustls::ClientConfig>>,
     uses_starttls: bool,
     timeout: Duration,
@@ -68,12 +70,16 @@ pub(super) enum Reply {
 impl Pool {
     pub(super) fn new(config: &Ldap, tls: Option<rustls::ClientConfig>) -> Self {
         let scheme = if config.uses_tls { "ldaps" } else { "ldap" };
-        let urls = config
-            .servers
-            .iter()
-            .map(|host| format!("{scheme}://{host}:{}", config.port));
+        let name = config.tls.server_name();
+        let servers = config.servers.iter().map(|host| {
+            let name: &str = name.as_ref().map_or(host.as_str(), AsRef::as_ref);
+            (
+                format!("{host}:{}", config.port),
+                format!("{scheme}://{name}"),
+            )
+        });
         Self {
-            urls: urls.collect(),
+            servers: servers.collect(),
             tls: tls.map(Arc::new),
             uses_starttls: config.uses_starttls,
             timeout: config.timeout,
@@ -90,7 +96,7 @@ impl Pool {
         search: Option<&Search<'_>>,
     ) -> Result<Reply, String> {
         let idle = lock(&self.idle).pop();
-        let share = self.timeout / (self.urls.len() + usize::from(idle.is_some())).max(1) as u32;
+        let share = self.timeout / (self.servers.len() + usize::from(idle.is_some())).max(1) as u32;
         if let Some((connection, _)) = idle {
             match guarded(share, self.run_on(connection, account, search)).await {
                 Ok(reply) => return Ok(reply),
@@ -98,23 +104,31 @@ impl Pool {
             }
         }
         let (first, mut causes) = (self.preferred.load(Relaxed), Vec::new());
-        for offset in 0..self.urls.len() {
-            let at = (first + offset) % self.urls.len();
-            let url = &self.urls[at];
-            let attempt = async { self.run_on(self.connect(url).await?, account, search).await };
+        for offset in 0..self.servers.len() {
+            let at = (first + offset) % self.servers.len();
+            let (address, url) = &self.servers[at];
+            let attempt = async {
+                self.run_on(self.connect(address, url).await?, account, search)
+                    .await
+            };
             match guarded(share, attempt).await {
                 Ok(reply) => {
                     self.preferred.store(at, Relaxed);
                     return Ok(reply);
                 }
-                Err(cause) => causes.push(format!("{url}: {cause}")),
+                Err(cause) => causes.push(format!("{address}: {cause}")),
             }
         }
         Err(causes.join("; "))
     }
 
-    async fn connect(&self, url: &str) -> Result<Connection, String> {
-        let mut settings = LdapConnSettings::new().set_starttls(self.uses_starttls);
+    async fn connect(&self, address: &str, url: &str) -> Result<Connection, String> {
+        let stream = TcpStream::connect(address)
+            .await
+            .and_then(TcpStream::into_std);
+        let mut settings = LdapConnSettings::new()
+            .set_std_stream(StdStream::Tcp(stream.map_err(|it| it.to_string())?))
+            .set_starttls(self.uses_starttls);
         if let Some(tls) = &self.tls {
             settings = settings.set_config(Arc::clone(tls));
         }

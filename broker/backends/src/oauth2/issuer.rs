@@ -56,7 +56,7 @@ impl Issuer {
         let name = format!("oauth2:{name}").trim_end_matches(':').to_owned();
         Ok(Self {
             provider: Provider::new(name, TIMEOUT, 1),
-            client: Client::with_tls(tls(&config.tls)?, TIMEOUT, 1),
+            client: Client::with_tls(tls(&config.tls)?, config.tls.server_name(), TIMEOUT, 1),
             configured: ArcSwap::from_pointee(read_keys(&config.signing_keys)?),
             published: ArcSwap::default(),
             reloaded: Mutex::default(),

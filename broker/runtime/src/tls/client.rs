@@ -1,4 +1,4 @@
-//! Builds the TLS client of a shovel or a federation link.
+//! Builds the TLS client of a shovel, a federation link or an authentication backend.
 //!
 //! It accepts the certificates that RabbitMQ's links accept and rustls does not: X.509 version 1,
 //! `CA:TRUE`, and a host name that is only in the common name.
@@ -24,13 +24,15 @@ use super::leaf::Leaf;
 use super::verifier::normalized;
 use super::{identity, x509};
 
-/// Reads the files of `options`, and so waits for the disk.
+/// Reads the files of `options`, and so waits for the disk. `depth` limits the intermediate CAs
+/// that the server may supply.
 ///
 /// # Errors
 /// Which file is unusable, and why.
 pub fn client_config(
     options: &TlsFiles,
     versions: &[&'static SupportedProtocolVersion],
+    depth: Option<usize>,
 ) -> anyhow::Result<ClientConfig> {
     let read = |key: &str, path: &String| File::read(format!("{key} ({path})"), Path::new(path));
     let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -46,6 +48,7 @@ pub fn client_config(
             Verifier::Chain {
                 roots,
                 checks_name,
+                depth: depth.unwrap_or(usize::MAX),
                 listed,
             }
         }
@@ -76,6 +79,7 @@ enum Verifier {
     Chain {
         roots: RootCertStore,
         checks_name: bool,
+        depth: usize,
         /// The certificates of the CA file. It is empty with the system's CAs.
         listed: Vec<CertificateDer<'static>>,
     },
@@ -108,6 +112,7 @@ impl ServerCertVerifier for Verifier {
         let Self::Chain {
             roots,
             checks_name,
+            depth,
             listed,
         } = self
         else {
@@ -122,7 +127,7 @@ impl ServerCertVerifier for Verifier {
             verify_server_cert_signed_by_trust_anchor(
                 &parsed,
                 roots,
-                intermediates,
+                &intermediates[..intermediates.len().min(*depth)],
                 now,
                 &algorithms,
             )?;

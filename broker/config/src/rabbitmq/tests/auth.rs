@@ -32,6 +32,9 @@ fn erlang_terms_give_the_same_settings_as_conf_lines() {
         auth_ldap.other_bind.user_dn = cn=a
         auth_ldap.other_bind.password = b
         auth_ldap.ssl_options.cacertfile = ca
+        auth_ldap.ssl_options.versions.1 = tlsv1.3
+        auth_ldap.ssl_options.sni = b
+        auth_ldap.ssl_options.depth = 2
         auth_ldap.queries.tags = [{management, {'not', {match, "a\\.\"", "b"}}}].
         auth_oauth2.additional_scopes_key = roles
         auth_oauth2.signing_keys.a = {"k":"YQ","kty":"oct"}
@@ -40,7 +43,8 @@ fn erlang_terms_give_the_same_settings_as_conf_lines() {
         auth_oauth2.resource_servers.r.preferred_username_claims.1 = email"#;
     let terms = r#"[{rabbit, [{auth_backends, [{ldap, rabbit_auth_backend_internal}]}]},
         {rabbitmq_auth_backend_ldap, [{servers, ["a"]}, {other_bind, {"cn=a", "b"}},
-          {ssl_options, [{cacertfile, "ca"}]},
+          {ssl_options, [{cacertfile, "ca"}, {versions, ['tlsv1.3']}, {depth, 2},
+            {server_name_indication, "b"}]},
           {tag_queries, [{management, {'not', {match, "a\\.\"", {string, "b"}}}}]}]},
         {rabbitmq_auth_backend_oauth2, [{extra_scopes_source, <<"roles">>},
           {key_config, [{signing_keys, #{a => {map, #{k => <<"YQ">>, kty => <<"oct">>}}}}]},
@@ -48,6 +52,11 @@ fn erlang_terms_give_the_same_settings_as_conf_lines() {
           {resource_servers, #{<<"r">> => [{preferred_username_claims, [<<"email">>]}]}}]}]."#;
     let config = of_conf(lines).expect("is valid");
     assert!(config.auth.errors.is_empty(), "{:?}", config.auth.errors);
+    let tls = &config.auth.ldap.tls;
+    assert_eq!(
+        (tls.versions.as_ref().map(Vec::len), tls.depth),
+        (Some(1), Some(2))
+    );
     assert_eq!(applied(erlang::settings(terms, "it")), Ok(config));
 }
 
@@ -70,6 +79,10 @@ fn invalid_key_stops_the_start_only_if_its_backend_is_in_use() {
             "regular expression",
         ),
         ("ldap", "ssl_options.crl_check = peer", "crl_check"),
+        ("ldap", "ssl_options.versions.1 = tlsv1", "tlsv1.3"),
+        ("ldap", "ssl_options.sni = a/b", "host name"),
+        ("http", "ssl_options.honor_ecc_order = true", "unsupported"),
+        ("oauth2", "https.hostname_verification = none", "wildcard"),
         ("ldap", "use_sll = true", "did you mean"),
         ("oauth2", "issuer = http://192.0.2.1", "https"),
         ("oauth2", "algorithms.1 = none", "RS256"),

@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use warren_broker_core::definitions::links::TlsFiles;
-
-use super::{timeout, url};
+use super::{Tls, timeout, url};
 use crate::keys::{Section, key, put, put_some};
 use crate::units::Unit;
 use crate::values::{boolean, one_of};
@@ -19,7 +17,7 @@ pub struct Http {
     pub uses_get: bool,
     pub allows_password_in_url: bool,
     pub timeout: Duration,
-    pub tls: TlsFiles,
+    pub tls: Tls,
 }
 
 pub(crate) const SECTION: Section = Section {

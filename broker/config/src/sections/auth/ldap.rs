@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use warren_broker_core::definitions::links::TlsFiles;
-
-use super::timeout;
+use super::{Tls, timeout};
 use crate::keys::{Section, key, put, put_some};
 use crate::ldap_query::{self, Query};
 use crate::units::Unit;
@@ -17,7 +15,7 @@ pub struct Ldap {
     pub port: u16,
     pub uses_tls: bool,
     pub uses_starttls: bool,
-    pub tls: TlsFiles,
+    pub tls: Tls,
     pub timeout: Duration,
     pub idle_timeout: Option<u64>,
     pub connections_max: usize,
@@ -195,6 +193,11 @@ impl Ldap {
             "the ldap backend needs auth_ldap.servers"
         } else if self.uses_tls && self.uses_starttls {
             "auth_ldap.use_ssl and auth_ldap.use_starttls cannot both be true"
+        } else if (self.uses_tls || self.uses_starttls)
+            && self.tls.server_name().is_none()
+            && self.servers.iter().any(|it| it.starts_with('['))
+        {
+            "TLS to an IPv6 address needs a host name in auth_ldap.ssl_options.sni"
         } else if self.lookup_attribute.is_some() && self.lookup_base.is_none() {
             "auth_ldap.dn_lookup_attribute needs auth_ldap.dn_lookup_base"
         } else if accounts.any(|it| it.dn.is_empty() != it.password.is_empty()) {

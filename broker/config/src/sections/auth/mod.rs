@@ -10,12 +10,9 @@ macro_rules! tls_row {
             .list()
             .about(
                 "TLS options: `cacertfile` (default: the system's CAs), `certfile`, `keyfile`, \
-                 `password` and `verify`.",
+                 `password`, `verify`, `sni`, `versions`, `depth` and `reuse_sessions`.",
             )
-            .sets(|c, v| {
-                let tls = &mut c.auth.$($field).+;
-                super::each_member(v, |name, v| super::set_tls(tls, name, v))
-            })
+            .sets(|c, v| c.auth.$($field).+.set(v))
     };
 }
 
@@ -23,12 +20,12 @@ pub mod console;
 pub mod http;
 pub mod ldap;
 pub mod oauth2;
+mod tls;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use warren_broker_core::definitions::links::TlsFiles;
-
+pub use self::tls::Tls;
 use crate::keys::{Section, key, put, put_some};
 use crate::units::Unit;
 use crate::values::{boolean, integer, integer_or_infinity, list, one_of, text};
@@ -204,8 +201,8 @@ impl Auth {
     /// The settings that expose credentials to the network, or let it forge responses.
     pub fn risks(&self) -> Vec<String> {
         let (ldap, http) = (&self.ldap, &self.http);
-        let is_unverified = |tls: &TlsFiles| tls.verifies == Some(false);
-        let unverified = "verify_none accepts any certificate of the server";
+        let is_unverified = Tls::is_unverified;
+        let unverified = "with verify_none or sni = disable, another server can pose as this one";
         let plain = "passwords are sent without TLS";
         let has_tls = ldap.uses_tls || ldap.uses_starttls;
         let risks = [
@@ -406,25 +403,4 @@ fn timeout(value: &toml::Value) -> Result<Duration, String> {
     Ok(Duration::from_millis(
         millis.unwrap_or(u64::MAX).min(TIMEOUT_MS_MAX),
     ))
-}
-
-fn set_tls(tls: &mut TlsFiles, name: &str, value: &toml::Value) -> Result<(), String> {
-    // These options concern only servers, or are covered by the full verification and by the
-    // versions that Warren always uses.
-    const WITHOUT_EFFECT: &str = "client_renegotiation customize_hostname_check depth \
-        fail_if_no_peer_cert honor_cipher_order honor_ecc_order hostname_verification log_alert \
-        log_level reuse_sessions secure_renegotiate server_name_indication sni versions";
-    match name.split('.').next().unwrap_or_default() {
-        "cacertfile" => put_some(text(value), &mut tls.cacertfile),
-        "certfile" => put_some(text(value), &mut tls.certfile),
-        "keyfile" => put_some(text(value), &mut tls.keyfile),
-        "password" => put_some(text(value), &mut tls.password),
-        "verify" | "peer_verification" => {
-            let modes = [("verify_peer", true), ("verify_none", false)];
-            put_some(one_of(value, &modes), &mut tls.verifies)
-        }
-        "crl_check" if boolean(value) == Ok(false) => Ok(()),
-        name if WITHOUT_EFFECT.split(' ').any(|it| it == name) => Ok(()),
-        _ => Err(UNKNOWN.to_owned()),
-    }
 }

@@ -3,9 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use warren_broker_core::definitions::links::TlsFiles;
-
-use super::{UNKNOWN, each_member, is_protected, set_items, set_tls, texts, url};
+use super::{Tls, UNKNOWN, is_protected, set_items, texts, url};
 use crate::keys::{Section, key, put, put_some};
 use crate::values::{boolean, list, name, text};
 
@@ -56,7 +54,7 @@ pub struct Provider {
     pub default_key: Option<String>,
     /// If it is empty, each key decides.
     pub algorithms: Vec<String>,
-    pub tls: TlsFiles,
+    pub tls: Tls,
 }
 
 /// A row for an option of the top-level provider or resource server.
@@ -191,7 +189,7 @@ impl Provider {
             "signing_keys" => put(texts(value), &mut self.signing_keys),
             "default_key" => put_some(text(value), &mut self.default_key),
             "algorithms" => put(algorithms(value), &mut self.algorithms),
-            "https" => each_member(value, |name, value| set_tls(&mut self.tls, name, value)),
+            "https" => self.tls.set(value),
             _ => Err(UNKNOWN.to_owned()),
         }
     }

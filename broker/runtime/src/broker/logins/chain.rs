@@ -60,8 +60,14 @@ impl From<Failure> for Refusal {
 
 /// Reads the files of the external backends, if there are any.
 pub fn load_backends(config: &Config) -> anyhow::Result<Option<Backends>> {
-    let backends = Backends::new(&config.auth, |files| {
-        crate::tls::client_config(files, rustls::ALL_VERSIONS).map_err(|it| format!("{it:#}"))
+    let backends = Backends::new(&config.auth, |tls| {
+        let versions = tls.versions.as_deref().unwrap_or(rustls::ALL_VERSIONS);
+        let client = crate::tls::client_config(&tls.files, versions, tls.depth);
+        let mut client = client.map_err(|it| format!("{it:#}"))?;
+        if tls.reuses_sessions == Some(false) {
+            client.resumption = rustls::client::Resumption::disabled();
+        }
+        Ok(client)
     });
     backends.map_err(anyhow::Error::msg)
 }
