@@ -1,6 +1,7 @@
 """The HTTP backend: its requests, its cache, and an outage of its service."""
 
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 from threading import Event
@@ -15,7 +16,7 @@ class Service:
     def __init__(self, directory: Path, stack: ExitStack) -> None:
         self.directory, self.stack = directory, stack
         self.seen: list[tuple[str, Form]] = []
-        self.denied = {"wrong", "prod", "secret"}
+        self.denied = {"wrong", "prod", "secret", "guest"}
         self.running = Event()
         self.running.set()
 
@@ -31,6 +32,7 @@ class Service:
         settings += "".join(f"auth_http.{it}_path = {url}/{it}\n" for it in ("user", "vhost", "resource", "topic"))
         broker = self.stack.enter_context(warren(self.directory, settings))
         prepare(broker)
+        self.seen.clear()
         return broker
 
 
@@ -86,3 +88,22 @@ def test_hanging_service_admits_no_user_and_stops_no_publisher(service: Service)
     service.running.set()
     with pytest.raises(Exception, match="ACCESS_REFUSED"):
         eventually(lambda: channel.basic_publish("", "q", b""))
+
+
+def test_first_backend_that_accepts_a_login_decides_its_rights(service: Service) -> None:
+    broker, guest = service.start("0"), basic("guest", "guest")
+    assert http(broker, "GET /api/users", guest).status == 200
+    service.denied.remove("guest")
+    assert http(broker, "GET /api/whoami", guest).json()["tags"] == ["management"]
+    assert http(broker, "GET /api/users", guest).status == 401
+
+
+def test_guesses_are_throttled_before_they_reach_the_service(service: Service) -> None:
+    broker, guesses = service.start("0"), [f"guess-{it}" for it in range(40)]
+    service.denied.update(guesses)
+    assert allows(broker, "ann", "x", "open /") and not allows(broker, "ann", "wrong", "open /")
+    with ThreadPoolExecutor(len(guesses)) as pool:
+        statuses = set(pool.map(lambda it: http(broker, "GET /api/whoami", basic("ANN", it)).status, guesses))
+    assert statuses == {401, 503}
+    assert sum(form.get("password") in guesses for _, form in service.seen) < len(guesses)
+    assert allows(broker, "ann", "x", "open /")

@@ -95,6 +95,17 @@ impl Backends {
         &self.chains[usize::from(is_for_api)]
     }
 
+    /// Whether the entry needs a server that has stopped responding.
+    pub fn is_hanging(&self, entry: Entry) -> bool {
+        [entry.authn, entry.authz]
+            .into_iter()
+            .any(|backend| match backend {
+                Backend::Ldap => self.ldap.iter().any(|it| it.provider.is_hanging()),
+                Backend::Http => self.http.iter().any(|it| it.provider.is_hanging()),
+                Backend::OAuth2 | Backend::Internal => false,
+            })
+    }
+
     /// The choices on the console's login page.
     pub fn sign_ons(&self) -> &[SignOn] {
         self.oauth2.as_ref().map_or(&[], |it| &it.sign_ons)

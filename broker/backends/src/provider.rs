@@ -31,6 +31,7 @@ struct State {
     checked_at: Option<Instant>,
     failure: Option<String>,
     warned_at: Option<Instant>,
+    is_hanging: bool,
 }
 
 /// No code panics while it holds one of this crate's locks.
@@ -68,12 +69,13 @@ impl Provider {
         &self,
         work: impl Future<Output = Result<T, String>>,
     ) -> Result<T, String> {
+        let began = Instant::now();
         let limited = timeout(self.timeout, async {
             let _permit = self.permits.acquire().await;
             work.await
         });
         let result = limited.await.unwrap_or_else(|_| Err(self.timed_out()));
-        self.record(result.as_ref().err());
+        self.record(result.as_ref().err(), began);
         result
     }
 
@@ -81,12 +83,13 @@ impl Provider {
         format!("no response within {} ms", self.timeout.as_millis())
     }
 
-    fn record(&self, failure: Option<&String>) {
+    fn record(&self, failure: Option<&String>, began: Instant) {
         let (mut state, now) = (lock(&self.state), Instant::now());
         self.requests.increment(1);
         self.failures.increment(failure.is_some().into());
         self.up.set(u8::from(failure.is_none()));
         (state.checked_at, state.failure) = (Some(now), failure.cloned());
+        state.is_hanging = failure.is_some() && now >= began + self.timeout / 2;
         if let Some(cause) = failure
             && state.warned_at.is_none_or(|at| now >= at + WARNING_PERIOD)
         {
@@ -97,6 +100,12 @@ impl Provider {
                 "authentication provider is unavailable"
             );
         }
+    }
+
+    /// Whether the last request has failed slowly. A quick failure does not count, because it
+    /// delays no other backend and may concern only one user.
+    pub(crate) fn is_hanging(&self) -> bool {
+        lock(&self.state).is_hanging
     }
 
     pub(crate) fn is_idle(&self) -> bool {
@@ -116,5 +125,27 @@ impl Provider {
             self.name,
             state.failure.as_deref().or(unchecked)?
         ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::{pending, ready};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn provider_hangs_from_a_timeout_until_its_next_response() {
+        let mut provider = Provider::new("test".to_owned(), Duration::ZERO, 1);
+        assert!(provider.request::<()>(pending()).await.is_err());
+        assert!(provider.is_hanging());
+        provider.timeout = Duration::from_secs(3600);
+        assert!(
+            provider
+                .request::<()>(ready(Err(String::new())))
+                .await
+                .is_err()
+        );
+        assert!(!provider.is_hanging());
     }
 }

@@ -10,6 +10,7 @@
 mod chain;
 mod expiring_map;
 mod explain;
+mod guesses;
 mod password_checks;
 mod throttle;
 
@@ -34,6 +35,7 @@ use warren_cluster::{network, warn_throttled};
 
 use self::chain::{External, Refusal};
 pub use self::chain::{load_backends, with_vhosts};
+use self::guesses::Guesses;
 use self::password_checks::Checks;
 use self::throttle::{Fingerprint, LoginThrottle, Source};
 use super::statistics::logins::LoginCounts;
@@ -56,6 +58,7 @@ pub struct Logins {
     key: [u64; 4],
     sources: RandomState,
     throttle: Mutex<LoginThrottle>,
+    guesses: Guesses,
     checks: Checks,
     audit: Arc<Audit>,
     counts: Arc<LoginCounts>,
@@ -98,6 +101,7 @@ impl Logins {
             key: std::array::from_fn(|_| random()),
             sources: RandomState::new(),
             throttle: Mutex::default(),
+            guesses: Guesses::default(),
             checks: Checks::new(memory),
             audit,
             external: OnceLock::new(),

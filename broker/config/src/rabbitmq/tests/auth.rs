@@ -5,7 +5,7 @@ use crate::auth::Backend::{Http, Internal, Ldap, OAuth2};
 use crate::rabbitmq::erlang;
 
 #[test]
-fn backends_that_need_no_server_come_first_in_a_chain() {
+fn chain_has_the_configured_order() {
     let config = of_conf(
         "auth_backends.2.authn = cache\nauth_backends.2.authz = internal\nauth_backends.10 = http\n\
          auth_backends.11 = internal\nauth_backends.12 = rabbit_auth_backend_oauth2\n\
@@ -16,10 +16,10 @@ fn backends_that_need_no_server_come_first_in_a_chain() {
     assert_eq!(
         pairs,
         [
-            (OAuth2, OAuth2),
-            (Internal, Internal),
             (Ldap, Internal),
-            (Http, Http)
+            (Http, Http),
+            (Internal, Internal),
+            (OAuth2, OAuth2)
         ]
     );
 }

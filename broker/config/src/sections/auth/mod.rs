@@ -33,7 +33,7 @@ use crate::values::{boolean, integer, integer_or_infinity, list, one_of, text};
 /// A longer time limit of a backend is reduced to this one. Clients would have given up by then.
 const TIMEOUT_MS_MAX: u64 = 20_000;
 
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Backend {
     OAuth2,
     Internal,
@@ -111,6 +111,11 @@ impl Backend {
         }
     }
 
+    /// Whether the backend sends each login to a server.
+    pub fn is_remote(self) -> bool {
+        matches!(self, Self::Ldap | Self::Http)
+    }
+
     /// The backend that a key of RabbitMQ configures.
     pub(crate) fn of_key(key: &str) -> Option<Self> {
         match key.split('.').next()? {
@@ -130,20 +135,17 @@ impl Entry {
 }
 
 impl Auth {
-    /// The chain for messaging clients or for the APIs. Backends that need no server for a login
-    /// come first, so that an outage cannot delay their users.
+    /// The chain for messaging clients or for the APIs.
     pub fn chain(&self, is_for_api: bool) -> Vec<Entry> {
         let written = match is_for_api && !self.http_chain.is_empty() {
             true => &self.http_chain,
             false => &self.chain,
         };
-        let mut chain = Vec::from_iter(written.iter().map(|it| {
+        Vec::from_iter(written.iter().map(|it| {
             let [authn, authz] =
                 [0, 1].map(|at| it[at].or(self.cached[at]).unwrap_or(Backend::Internal));
             Entry { authn, authz }
-        }));
-        chain.sort_by_key(|it| it.authn.min(Backend::Ldap));
-        chain
+        }))
     }
 
     pub fn uses(&self, backend: Backend) -> bool {

@@ -1,18 +1,22 @@
 //! Checks a login with each backend in turn, and asks backends for permissions (decision 0140).
 //!
-//! Invariant: if a backend cannot be asked and no other one accepts the login, the refusal is
-//! temporary.
+//! Invariants:
+//! - The first entry that accepts a login decides its permissions. As in RabbitMQ, an unavailable
+//!   backend passes the login on. A throttled one does not.
+//! - If a backend cannot be asked and no other one accepts the login, the refusal is temporary.
 
 use std::net::IpAddr;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use futures_util::future::try_join_all;
+use tokio::time::{Instant, sleep_until, timeout};
 use warren_backends::{Attempt, Backends, Failure, MAINTENANCE_PERIOD, Trace};
 use warren_broker_core::auth::external::{self, ExternalUser, Inquiry, Question};
 use warren_broker_core::auth::identity::Identity;
 use warren_broker_core::auth::need::Need;
 use warren_broker_core::auth::subject::Subject;
-use warren_broker_core::auth::{self, Login, LoginError, LoginKind, LoginRequest};
+use warren_broker_core::auth::{self, Login, LoginError, LoginKind, LoginRequest, password};
 use warren_broker_core::endpoint::event::Event;
 use warren_broker_core::exception::Exception;
 use warren_broker_core::ids::SessionId;
@@ -21,6 +25,7 @@ use warren_broker_core::topology::Topology;
 use warren_config::Config;
 use warren_config::auth::{Backend, Entry};
 
+use super::guesses::Guess;
 use super::{Logins, Protocol};
 use crate::broker::Broker;
 use crate::broker::events::now_millis;
@@ -98,9 +103,12 @@ impl Logins {
         login: &Login,
         from: IpAddr,
     ) -> Option<Identity> {
-        let mut chain = self.chain(protocol).iter();
-        let first =
-            *chain.find(|it| it.authn != Backend::OAuth2 || auth::is_token(&login.password))?;
+        if self.backends().is_none() {
+            return self.accept_password(topology, login, from);
+        }
+        let first = *self
+            .entries_for(topology, protocol, login, LoginKind::Password)
+            .first()?;
         if first == Entry::INTERNAL {
             return self.accept_password(topology, login, from);
         }
@@ -108,6 +116,59 @@ impl Logins {
             .backends()?
             .accept_token(first, &login.password, topology, now_millis())?;
         self.admit(user, from).ok()
+    }
+
+    /// The entries that could accept this login, in the order in which to ask them. The login of an
+    /// external user must not count as a wrong guess of an internal password.
+    fn entries_for(
+        &self,
+        topology: &Topology,
+        protocol: Protocol,
+        login: &Login,
+        kind: LoginKind,
+    ) -> Vec<Entry> {
+        let row = topology.user(&login.user).map(|it| &it.row);
+        let row = row.filter(|it| !it.password_hash.is_empty());
+        let (backends, is_token) = (self.backends(), auth::is_token(&login.password));
+        let applies = |entry: &Entry| match (entry.authn, kind) {
+            (backend, LoginKind::Token) => backend == Backend::OAuth2,
+            (Backend::OAuth2, _) => is_token,
+            (Backend::Internal, LoginKind::Password) => row.is_some() || backends.is_none(),
+            _ => true,
+        };
+        // Clients send tokens under any name, which is often `guest`.
+        let is_foreign_token = is_token
+            && row.is_some_and(|it| {
+                password::is_costly(it.algorithm) || password::check(it, &login.password).is_err()
+            });
+        let chain = self.chain(protocol).iter().copied().filter(applies);
+        let (last, mut entries): (Vec<Entry>, Vec<Entry>) = chain.partition(|entry| {
+            (is_foreign_token && entry.authn == Backend::Internal)
+                || backends.is_some_and(|it| it.is_hanging(*entry))
+        });
+        entries.extend(last);
+        entries
+    }
+
+    /// Waits until a login may be sent to a server. Certificates and tokens cannot be guessed.
+    async fn await_turn(
+        &self,
+        request: &LoginRequest,
+        from: IpAddr,
+    ) -> Result<Option<Guess<'_>>, LoginError> {
+        let (login, now) = (&request.login, Instant::now());
+        if request.kind != LoginKind::Password || auth::is_token(&login.password) {
+            return Ok(None);
+        }
+        // Directories ignore case and repeated spaces.
+        let name = login.user.to_lowercase().replace(char::is_whitespace, "");
+        let guess =
+            self.guesses
+                .begin(self.source(&name, from), self.fingerprint(login, None), now)?;
+        if let Some(turn) = guess.as_ref().map(|it| it.turn).filter(|it| *it > now) {
+            sleep_until(turn).await;
+        }
+        Ok(guess)
     }
 
     fn admit(&self, user: ExternalUser, from: IpAddr) -> Result<Identity, LoginError> {
@@ -157,18 +218,64 @@ impl Broker {
         trace: &mut Trace,
     ) -> Result<(Identity, Entry), Refusal> {
         let mut refusals = Vec::<(Backend, Refusal)>::new();
-        for entry in self.entries_for(protocol, request) {
-            let name = entry.authn.name();
+        let entries =
+            self.logins
+                .entries_for(&self.topology(), protocol, &request.login, request.kind);
+        let mut guess: Option<Guess<'_>> = None;
+        for (at, &entry) in entries.iter().enumerate() {
+            let (name, is_remote) = (entry.authn.name(), entry.authn.is_remote());
             trace.note(|| format!("asking the {name} backend"));
-            match self.check_entry(entry, request, from, trace).await {
+            if is_remote && guess.is_none() {
+                guess = self.logins.await_turn(request, from).await?;
+            }
+            let checking = self.check_entry(entry, request, from, trace);
+            let checked = match is_remote && at + 1 < entries.len() {
+                true => self.leave_time_for_next_entry(checking).await,
+                false => checking.await,
+            };
+            if let Some(guess) = &mut guess
+                && !checked.as_ref().is_err_and(|it| it.error.is_temporary())
+            {
+                guess.is_right = Some(checked.is_ok());
+            }
+            match checked {
                 Ok(identity) => return Ok((identity, entry)),
-                Err(refusal) if self.backends().is_none() => return Err(refusal),
+                Err(refusal)
+                    if self.backends().is_none()
+                        || matches!(refusal.error, LoginError::Throttled | LoginError::Busy) =>
+                {
+                    return Err(refusal);
+                }
                 Err(refusal) => {
                     trace.note(|| format!("{name}: {}", refusal.reason));
                     refusals.push((entry.authn, refusal));
                 }
             }
         }
+        drop(guess);
+        Err(self.refuse(protocol, request, from, &refusals).await)
+    }
+
+    /// A backend's own time limit may exceed that of the handshake.
+    async fn leave_time_for_next_entry(
+        &self,
+        checking: impl Future<Output = Result<Identity, Refusal>>,
+    ) -> Result<Identity, Refusal> {
+        let limit = self.config.connections.handshake_timeout / 4 * 3;
+        match timeout(Duration::from_millis(limit), checking).await {
+            Ok(checked) => checked,
+            Err(_) => Err(Failure::Unavailable(format!("no response within {limit} ms")).into()),
+        }
+    }
+
+    /// Combines the refusals of all entries.
+    async fn refuse(
+        &self,
+        protocol: Protocol,
+        request: &LoginRequest,
+        from: IpAddr,
+        refusals: &[(Backend, Refusal)],
+    ) -> Refusal {
         let mut error = refusals
             .iter()
             .map(|it| it.1.error)
@@ -195,32 +302,11 @@ impl Broker {
             error = self.check_in_turn(&request.login, from).await.err();
         }
         let error = error.unwrap_or(LoginError::Refused);
-        Err(if reason.is_empty() {
+        if reason.is_empty() {
             error.into()
         } else {
             Refusal { error, reason }
-        })
-    }
-
-    /// The entries that could accept this login. The login of an external user must not count as a
-    /// wrong guess of an internal password.
-    fn entries_for(&self, protocol: Protocol, request: &LoginRequest) -> Vec<Entry> {
-        let (login, topology) = (&request.login, self.topology());
-        let has_password = topology
-            .user(&login.user)
-            .is_some_and(|it| !it.row.password_hash.is_empty());
-        let applies = |entry: &Entry| match (entry.authn, request.kind) {
-            (backend, LoginKind::Token) => backend == Backend::OAuth2,
-            (Backend::OAuth2, _) => auth::is_token(&login.password),
-            (Backend::Internal, LoginKind::Password) => has_password || self.backends().is_none(),
-            _ => true,
-        };
-        self.logins
-            .chain(protocol)
-            .iter()
-            .copied()
-            .filter(applies)
-            .collect()
+        }
     }
 
     async fn check_entry(

@@ -50,6 +50,11 @@ impl<K: Eq + Hash, V> ExpiringMap<K, V> {
         self.new.insert(key, value);
     }
 
+    pub(super) fn remove(&mut self, key: &K) {
+        self.new.remove(key);
+        self.old.remove(key);
+    }
+
     fn begin(&mut self, now: Instant) {
         self.old = std::mem::take(&mut self.new);
         self.ends_at = now + self.period;

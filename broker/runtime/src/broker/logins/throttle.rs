@@ -138,7 +138,7 @@ impl LoginThrottle {
             .filter(|it| now < it.at + REMEMBERED)
     }
 
-    fn count(&mut self, source: Source, last: Fingerprint, at: Instant) {
+    pub(super) fn count(&mut self, source: Source, last: Fingerprint, at: Instant) {
         for key in [source.name, source.network] {
             // Many clients that reconnect with the same password count once.
             let count = self
@@ -166,6 +166,21 @@ impl LoginThrottle {
         password: Fingerprint,
         now: Instant,
     ) -> Result<Instant, LoginError> {
+        let (at, is_new) = self.reserve(source, password, now)?;
+        if is_new {
+            self.count(source, password, now);
+        }
+        Ok(at)
+    }
+
+    /// Like [`Self::turn`], but delays no other name or network. Also returns whether the turn is
+    /// new.
+    pub(super) fn reserve(
+        &mut self,
+        source: Source,
+        password: Fingerprint,
+        now: Instant,
+    ) -> Result<(Instant, bool), LoginError> {
         let is_retry = match self.passwords.get(&password, now) {
             Some(Some(error)) => return Err(*error),
             Some(None) => true,
@@ -176,10 +191,10 @@ impl LoginThrottle {
             self.tries.insert(pair, Tries::default(), now);
         }
         let Some(tries) = self.tries.get(&pair, now) else {
-            return Ok(now);
+            return Ok((now, false));
         };
         if let Some((_, at)) = tries.turns.iter().find(|(known, _)| *known == password) {
-            return Ok(*at);
+            return Ok((*at, false));
         }
         let line = &mut tries.lines[usize::from(is_retry)];
         let at = line.next(now);
@@ -193,8 +208,11 @@ impl LoginThrottle {
             tries.turns.pop_front();
         }
         tries.turns.push_back((password, at + delay));
-        self.count(source, password, now);
-        Ok(at + delay)
+        Ok((at + delay, true))
+    }
+
+    pub(super) fn forget_turns(&mut self, source: Source) {
+        self.tries.remove(&source.pair());
     }
 
     /// The error of this password, if it is known to be wrong.
