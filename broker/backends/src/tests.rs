@@ -306,3 +306,36 @@ async fn key_verifies_only_with_its_own_algorithm_and_purpose() {
         assert_eq!(result.is_ok(), is_accepted, "{name}");
     }
 }
+
+#[tokio::test]
+async fn additional_issuer_applies_only_to_its_own_provider() {
+    let provider = format!("b.additional_issuers = them\nb.signing_keys.1 = {}", jwk(1));
+    let backends = oauth2(&[
+        ("warren.auth_oauth2.additional_issuers", "us"),
+        ("auth_oauth2.oauth_providers", provider.as_str()),
+        ("auth_oauth2.resource_servers", "b.oauth_provider_id = b"),
+    ]);
+    for (audience, issuer, is_accepted) in [
+        ("b", "them", true),
+        ("b", "us", false),
+        ("mq", "them", false),
+    ] {
+        let token = with_claims(json!({"aud": audience, "iss": issuer}));
+        assert_eq!(log_in(&backends, "", &token).await.is_ok(), is_accepted);
+    }
+}
+
+#[tokio::test]
+async fn token_that_expires_during_the_download_of_its_key_is_refused() {
+    let server = mock::Server::start(None, |_| {
+        // The token has at most one millisecond left, and a longer pause changes nothing.
+        std::thread::sleep(Duration::from_millis(2));
+        mock::response(200, json!({"keys": [jwk(2)]}).to_string())
+    });
+    let server = server.await.expect("listens");
+    let url = format!("http://{}/", server.address);
+    let backends = oauth2(&[("auth_oauth2.jwks_uri", url.as_str())]);
+    let token = token(2, [Value::Null, json!({"exp": 1000.0015})]);
+    let failure = log_in(&backends, "", &token).await.expect_err("is late");
+    assert!(failure.to_string().contains("expired"), "{failure}");
+}

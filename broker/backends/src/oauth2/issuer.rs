@@ -65,11 +65,7 @@ impl Issuer {
     }
 
     /// Checks the signature and the issuer. Returns false if the token's key is unknown.
-    pub(super) fn verify(
-        &self,
-        token: &Token<'_>,
-        other_issuers: &[String],
-    ) -> Result<bool, String> {
+    pub(super) fn verify(&self, token: &Token<'_>) -> Result<bool, String> {
         let (algorithm, allowed) = (token.header.alg, &self.config.algorithms);
         if !allowed.is_empty() && !allowed.contains(&format!("{algorithm:?}")) {
             return Err(format!("the algorithm {algorithm:?} is not accepted"));
@@ -91,6 +87,7 @@ impl Issuer {
         };
         let Some(key) = key else { return Ok(false) };
         key.verify(token)?;
+        let other_issuers = &self.config.other_issuers;
         let Some(expected) = self
             .config
             .issuer

@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
+use tokio::time::Instant;
 use warren_broker_core::auth::external::ExternalUser;
 use warren_config::auth::Auth;
 use warren_config::auth::oauth2::ResourceServer;
@@ -26,7 +27,6 @@ use crate::provider::{Provider, TlsLoader};
 pub(crate) struct OAuth2 {
     servers: Vec<(ResourceServer, Arc<Issuer>)>,
     issuers: BTreeMap<String, Arc<Issuer>>,
-    other_issuers: Vec<String>,
     pub(crate) sign_ons: Vec<SignOn>,
 }
 
@@ -52,7 +52,6 @@ impl OAuth2 {
         Ok(Self {
             servers,
             issuers,
-            other_issuers: config.oauth2.other_issuers.clone(),
             sign_ons,
         })
     }
@@ -78,7 +77,10 @@ impl OAuth2 {
         if let Some(user) = self.check(&token, now, trace)? {
             return Ok(user);
         }
+        let began = Instant::now();
         let reloaded = self.server_of(&token)?.1.reload().await;
+        // The token may have expired during the download.
+        let now = now + began.elapsed().as_millis() as u64;
         let user = self.check(&token, now, trace)?;
         user.ok_or_else(|| reloaded.map_or_else(Failure::Unavailable, |()| unknown_key(&token)))
     }
@@ -92,10 +94,7 @@ impl OAuth2 {
     ) -> Result<Option<ExternalUser>, Failure> {
         let (server, issuer) = self.server_of(token)?;
         let expires = Some(token.check_times(now).map_err(Failure::Refused)?);
-        if !issuer
-            .verify(token, &self.other_issuers)
-            .map_err(Failure::Refused)?
-        {
+        if !issuer.verify(token).map_err(Failure::Refused)? {
             return Ok(None);
         }
         trace.note(|| {

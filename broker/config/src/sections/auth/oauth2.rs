@@ -21,7 +21,6 @@ pub struct OAuth2 {
     named_servers: BTreeMap<String, ResourceServer>,
     provider: Provider,
     named_providers: BTreeMap<String, Provider>,
-    pub other_issuers: Vec<String>,
 }
 
 #[derive(Clone, PartialEq, Default)]
@@ -43,6 +42,7 @@ pub struct ResourceServer {
 #[derive(Clone, PartialEq, Default)]
 pub struct Provider {
     pub issuer: Option<String>,
+    pub other_issuers: Vec<String>,
     pub discovery_path: Option<String>,
     pub discovery_parameters: BTreeMap<String, String>,
     pub jwks_url: Option<String>,
@@ -87,8 +87,8 @@ pub(crate) const SECTION: Section = Section {
             "The provider's URL, for discovery. Tokens must name it in `iss`."),
         key("warren.auth_oauth2.additional_issuers")
             .list()
-            .about("Further accepted values of `iss`.")
-            .sets(|c, v| put(list(v), &mut c.auth.oauth2.other_issuers)),
+            .about("Further accepted values of `iss`. A named provider has its own option.")
+            .sets(|c, v| put(list(v), &mut c.auth.oauth2.provider.other_issuers)),
         row!(provider, "discovery_endpoint_path",
             "The path below the issuer. Default: `.well-known/openid-configuration`."),
         row!(provider, "discovery_endpoint_params".list(), "Query parameters for discovery."),
@@ -180,6 +180,7 @@ impl Provider {
     fn set(&mut self, option: &str, value: &toml::Value) -> Result<(), String> {
         match option {
             "issuer" => put_some(protected_url(value), &mut self.issuer),
+            "additional_issuers" => put(list(value), &mut self.other_issuers),
             "discovery_endpoint_path" => put_some(text(value), &mut self.discovery_path),
             "discovery_endpoint_params" => put(texts(value), &mut self.discovery_parameters),
             "jwks_uri" => put_some(protected_url(value), &mut self.jwks_url),
