@@ -21,6 +21,8 @@ const REQUESTS_MAX: usize = 64;
 /// The limit leaves room for an error page, whose status is then reported.
 const RESPONSE_BYTES_MAX: usize = 256 << 10;
 const TAG_BYTES_MAX: usize = 1024;
+/// The start of the error for a request that a running service will not serve.
+const REJECTED: &str = "the service rejected the request";
 
 /// The tags after `allow`, or `None` for `deny`.
 type Verdict = Option<Box<str>>;
@@ -157,11 +159,13 @@ impl Service {
 
 /// The error does not quote the body, which may repeat the password.
 fn verdict(response: &Response<Bytes>) -> Result<Verdict, String> {
-    if !matches!(response.status().as_u16(), 200 | 201) {
-        return Err(format!(
-            "the service responded with status {}",
-            response.status()
-        ));
+    let status = response.status();
+    match status.as_u16() {
+        200 | 201 => {}
+        code @ 400..=499 if code != 408 && code != 429 => {
+            return Err(format!("{REJECTED} with status {status}"));
+        }
+        _ => return Err(format!("the service responded with status {status}")),
     }
     let body = String::from_utf8_lossy(response.body())
         .trim()
@@ -253,10 +257,22 @@ impl Authorizer for Permissions {
                 };
                 return Ok((denied, format!("auth_http.{key} is not set")));
             };
-            let verdict = self
+            let verdict = match self
                 .service
                 .ask(url, &form, self.service.config.uses_get)
-                .await?;
+                .await
+            {
+                // Permissions outlast an outage, but many services respond like this for a user
+                // that was removed.
+                Err(cause) if cause.starts_with(REJECTED) => {
+                    let denied = Decision {
+                        is_allowed: false,
+                        valid_ms: 0,
+                    };
+                    return Ok((denied, cause));
+                }
+                result => result?,
+            };
             let word = if verdict.value.is_some() {
                 "allow"
             } else {

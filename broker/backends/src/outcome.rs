@@ -1,5 +1,7 @@
 //! The failure of a login, and the record of its steps for `warren auth explain`.
 
+use warren_broker_core::auth::is_token;
+
 /// The maximum length of a user name, which is also the limit of AMQP's `user_id`.
 const NAME_BYTES_MAX: usize = 255;
 
@@ -39,6 +41,12 @@ impl Trace {
 }
 
 pub(crate) fn check_name(name: &str) -> Result<(), Failure> {
+    // Names appear in logs, audit records and URLs.
+    if is_token(name.as_bytes()) {
+        return Err(Failure::refused(
+            "the user name is a token; send it as the password",
+        ));
+    }
     if name.is_empty() || name.len() > NAME_BYTES_MAX || name.contains(char::is_control) {
         return Err(Failure::refused(format!(
             "the user name must have 1 to {NAME_BYTES_MAX} bytes and no control character"

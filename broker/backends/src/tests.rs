@@ -251,6 +251,7 @@ async fn ldap_refuses_empty_passwords_and_filter_syntax_without_a_request() {
     for (user, password) in [
         ("ann", ""),
         ("a*", "x"),
+        ("eyJhbGciOiJIUzI1NiJ9.e30.c2lnbmF0dXJl", "x"),
         ("a)(b=c", "x"),
         ("a\0", "x"),
         (" a", "x"),
@@ -338,4 +339,35 @@ async fn token_that_expires_during_the_download_of_its_key_is_refused() {
     let token = token(2, [Value::Null, json!({"exp": 1000.0015})]);
     let failure = log_in(&backends, "", &token).await.expect_err("is late");
     assert!(failure.to_string().contains("expired"), "{failure}");
+}
+
+#[tokio::test]
+async fn rejected_request_denies_a_permission_and_is_reported() {
+    let server = mock::Server::start(None, |request| {
+        let status = request.uri().path()[1..].parse().expect("is a status");
+        mock::response(status, "allow")
+    });
+    let server = server.await.expect("listens");
+    for (status, expected) in [
+        (403, Some(false)),
+        (404, Some(false)),
+        (429, None),
+        (503, None),
+    ] {
+        let urls = [200, status].map(|it| format!("http://{}/{it}", server.address));
+        let backends = backends(&[
+            ("auth_backends", "http"),
+            ("auth_http.user_path", urls[0].as_str()),
+            ("auth_http.vhost_path", urls[1].as_str()),
+        ]);
+        let user = log_in(&backends, "ann", "x").await.expect("is allowed");
+        let question = Question::new(&"/".into(), None);
+        let decided = user
+            .authorizer()
+            .expect("is remote")
+            .decide(&question)
+            .await;
+        assert_eq!(decided.ok().map(|it| it.0.is_allowed), expected, "{status}");
+        assert_eq!(backends.problems().len(), 1);
+    }
 }

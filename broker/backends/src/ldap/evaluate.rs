@@ -14,7 +14,7 @@ use crate::outcome::Trace;
 /// A question to the directory about one user.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Lookup {
-    /// The entry's DN.
+    /// The entry's DN, or no value if it is missing.
     Entry {
         dn: String,
     },
@@ -34,7 +34,7 @@ pub(super) enum Lookup {
     },
 }
 
-/// The result of a lookup, or `None` if its entry does not exist.
+/// The result of a lookup, or `None` if the entry that it needs is missing or unreadable.
 pub(super) type Fact = Option<Arc<[String]>>;
 
 pub(super) struct Evaluation<'a> {
@@ -64,9 +64,9 @@ impl Evaluation<'_> {
             Query::Constant(value) => Ok(self.noted(*value, || "constant".to_owned())),
             Query::Exists { dn } => {
                 let dn = self.filled(dn, self.variables.dn(dn))?;
-                let exists = self
-                    .fact(Lookup::Entry { dn: dn.clone() })?
-                    .is_some_and(|it| !it.is_empty());
+                let exists = !self
+                    .existing(&dn, Lookup::Entry { dn: dn.clone() })?
+                    .is_empty();
                 Ok(self.noted(exists, || format!("exists '{dn}'")))
             }
             Query::InGroup { dn, attribute } => {
@@ -88,6 +88,9 @@ impl Evaluation<'_> {
                 let dn = self.filled(dn, self.variables.dn(dn))?;
                 // The server returns the DN in the form that its searches also use.
                 let group = self.existing(&dn, Lookup::Entry { dn: dn.clone() })?;
+                if group.is_empty() {
+                    return Err(self.undefined(|| format!("'{dn}' does not exist")));
+                }
                 let (attribute, is_subtree) = (attribute.clone(), *is_subtree);
                 let all = self.existing(
                     "group_lookup_base",
@@ -213,6 +216,8 @@ mod tests {
             facts: &mut |lookup| match lookup {
                 Lookup::Membership { dn, .. } if dn == "cn=in" => Some(Some([dn.clone()].into())),
                 Lookup::Membership { dn, .. } => Some((dn == "cn=out").then(Arc::default)),
+                Lookup::Entry { dn } if dn == "cn=missing" => Some(Some(Arc::default())),
+                Lookup::Entry { dn } if dn == "cn=unreadable" => Some(None),
                 _ => None,
             },
             compile: &|it| Arc::new(Pattern::new(it)),
@@ -224,6 +229,9 @@ mod tests {
     #[test]
     fn missing_group_or_variable_never_grants_access() {
         for (query, expected) in [
+            (r#"{'not', {exists, "cn=missing"}}"#, true),
+            (r#"{'not', {exists, "cn=unreadable"}}"#, false),
+            (r#"{'not', {in_group_nested, "cn=missing"}}"#, false),
             (r#"{'not', {in_group, "cn=out"}}"#, true),
             (r#"{'not', {in_group, "cn=missing"}}"#, false),
             (r#"{'not', {'or', [{in_group, "cn=missing"}]}}"#, false),

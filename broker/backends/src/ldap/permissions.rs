@@ -157,17 +157,23 @@ impl Permissions {
                 is_subtree,
             } => return self.groups(attribute, *is_subtree).await,
         };
-        Ok(self.search(&search).await?.map(Arc::from))
+        let if_missing = matches!(lookup, Lookup::Entry { .. }).then(Vec::new);
+        Ok(self.search(&search, if_missing).await?.map(Arc::from))
     }
 
-    async fn search(&self, search: &Search<'_>) -> Result<Option<Vec<String>>, String> {
+    async fn search(
+        &self,
+        search: &Search<'_>,
+        if_missing: Option<Vec<String>>,
+    ) -> Result<Option<Vec<String>>, String> {
         match self.directory.pool.run(&self.account, Some(search)).await? {
             Reply::Found(values) => Ok(Some(values)),
             Reply::Refused(code) if self.directory.config.query_account.is_some() => {
                 Err(service_refused(&self.account, code))
             }
             // A user that has been disabled, or has a new password, loses its permissions.
-            Reply::Refused(_) | Reply::Missing => Ok(None),
+            Reply::Refused(_) => Ok(None),
+            Reply::Missing => Ok(if_missing),
         }
     }
 
@@ -190,12 +196,15 @@ impl Permissions {
                 String::from_iter(next.iter().map(|it| has_member(attribute, it)))
             );
             let Some(found) = self
-                .search(&Search {
-                    base,
-                    scope,
-                    filter,
-                    attribute: None,
-                })
+                .search(
+                    &Search {
+                        base,
+                        scope,
+                        filter,
+                        attribute: None,
+                    },
+                    None,
+                )
                 .await?
             else {
                 return Ok(None);
