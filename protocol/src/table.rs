@@ -119,6 +119,16 @@ impl<'a> Table<'a> {
         }
     }
 
+    /// The bytes of each field, with its name. The iterator ends at an error.
+    pub fn encoded_fields(self) -> impl Iterator<Item = &'a [u8]> {
+        let mut fields = self.iter();
+        std::iter::from_fn(move || {
+            let before = fields.reader.rest();
+            fields.next()?.ok()?;
+            Some(&before[..before.len() - fields.reader.rest().len()])
+        })
+    }
+
     /// The first field of that name.
     ///
     /// # Errors

@@ -7,6 +7,8 @@
 //! In format 1, the properties are followed by a [`native`] part and its length u32 (decision
 //! 0121). The properties length includes both, so the body is found in the same way.
 
+pub mod amqp10;
+pub mod filter;
 pub mod native;
 
 use std::borrow::Cow;

@@ -58,6 +58,15 @@ pub(super) fn subscription(
     })
 }
 
+pub(super) fn named_start(text: &[u8]) -> Option<Start> {
+    match text {
+        b"first" => Some(Start::Offset(0)),
+        b"last" => Some(Start::Last),
+        b"next" => Some(Start::Next),
+        _ => age_millis(str::from_utf8(text).ok()?).map(Start::Age),
+    }
+}
+
 impl<'a> Arguments<'a> {
     fn get(&self, key: &str) -> Result<Option<Value<'a>>, Exception> {
         Ok(self.table.get(key.as_bytes())?)
@@ -77,15 +86,9 @@ impl<'a> Arguments<'a> {
         let Some(value) = self.get(OFFSET)? else {
             return Ok(Start::Next);
         };
-        let named = |text: &[u8]| match text {
-            b"first" => Some(Start::Offset(0)),
-            b"last" => Some(Start::Last),
-            b"next" => Some(Start::Next),
-            _ => age_millis(str::from_utf8(text).ok()?).map(Start::Age),
-        };
         let start = match value {
-            Value::LongStr(text) => named(text.as_bytes()),
-            Value::Binary(text) => named(text),
+            Value::LongStr(text) => named_start(text.as_bytes()),
+            Value::Binary(text) => named_start(text),
             Value::Timestamp(seconds) => Some(Start::Time(Time(seconds.saturating_mul(1000)))),
             number => number
                 .as_i64()

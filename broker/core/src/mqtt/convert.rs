@@ -11,6 +11,7 @@ use std::io::Write as _;
 
 use bytes::BufMut as _;
 use smallvec::SmallVec;
+use warren_protocol::amqp10::address;
 use warren_protocol::mqtt::{self, Property, QoS, Reason, topic};
 use warren_protocol::{FieldTable, FieldValue, Properties, Property as Amqp, Table, Value};
 
@@ -19,7 +20,8 @@ use super::keys::{self, KEY_BYTES_MAX};
 use super::subscriptions::binding_key;
 use super::{MqttOptions, Terms};
 use crate::endpoint::producer::Publish;
-use crate::message::native::MqttPart;
+use crate::message::amqp10::{self, CORRELATION_ID, RESPONSE_TOPIC};
+use crate::message::native::{AMQP_1_0, MqttPart};
 use crate::message::{self, MessageParts};
 use crate::shard::command::TTL_MILLIS_MAX;
 use crate::topology::route::for_each_extra_key;
@@ -33,8 +35,8 @@ const LEVELS_MAX: usize = KEY_BYTES_MAX + 1;
 /// The difference between the clocks of healthy nodes (rule 12).
 const SKEW_MILLIS: u64 = 500;
 
-const RESPONSE_TOPIC: &str = "x-reply-to-topic";
-const CORRELATION_DATA: &str = "x-correlation-id";
+/// The content type of a body that consists of encoded AMQP 1.0 sections.
+const ENCODED_CONTENT: &str = "message/vnd.rabbitmq.amqp";
 const CLIENT_ID: &str = "x-opt-mqtt-client-id";
 
 /// The publisher of a message.
@@ -141,7 +143,7 @@ impl Buffers {
                 }
                 Property::CorrelationData(data) => match mqtt::string(data) {
                     Some(text) if text.len() <= 255 => amqp.correlation_id = Some(text),
-                    _ => amqp.headers.insert(0, (CORRELATION_DATA, data)),
+                    _ => amqp.headers.insert(0, (CORRELATION_ID, data)),
                 },
                 Property::ResponseTopic(topic) => {
                     keys::push_level_key(topic, origin.options.sparkplug, &mut self.response_key);
@@ -411,7 +413,12 @@ impl<'a> StoredMessage<'a> {
 
     /// Appends the MQTT 5 properties.
     #[inline]
-    pub(super) fn write_properties(&self, sparkplug: bool, clock: fn() -> u64, out: &mut Vec<u8>) {
+    pub(super) fn write_properties(
+        &self,
+        options: &MqttOptions,
+        clock: fn() -> u64,
+        out: &mut Vec<u8>,
+    ) {
         let amqp = Properties::from_raw(self.parts.properties);
         if let Some(millis) = message::ttl(amqp) {
             let waited = self
@@ -422,7 +429,7 @@ impl<'a> StoredMessage<'a> {
         }
         match &self.native {
             Some(native) => out.extend_from_slice(native.rest),
-            None => properties_from_amqp(amqp, sparkplug, out),
+            None => properties_from_amqp(&self.parts, options, out),
         }
     }
 }
@@ -435,12 +442,25 @@ fn push_topic_name(key: &[u8], sparkplug: bool, out: &mut String) -> bool {
 }
 
 /// Omits every value for which a client could close its connection.
-fn properties_from_amqp(amqp: Properties<'_>, sparkplug: bool, out: &mut Vec<u8>) {
-    if let Some(text) = amqp.content_type().and_then(|it| portable(it.as_bytes())) {
+fn properties_from_amqp(parts: &MessageParts<'_>, options: &MqttOptions, out: &mut Vec<u8>) {
+    let (amqp, sparkplug) = (Properties::from_raw(parts.properties), options.sparkplug);
+    let mut content_type = amqp.content_type().and_then(|it| portable(it.as_bytes()));
+    let (mut response_topic, is_amqp10) = (String::new(), parts.native.first() == Some(&AMQP_1_0));
+    if is_amqp10 {
+        match amqp.message_type().and_then(|it| portable(it.as_bytes())) {
+            Some(amqp10::ENCODED_TYPE) => content_type = Some(ENCODED_CONTENT),
+            Some(kind) => Property::User(amqp10::BASIC_TYPE, kind).encode(out),
+            None => {}
+        }
+        let reply_to = amqp.reply_to().unwrap_or_default().as_bytes();
+        if let Some(key) = address::routing_key(reply_to, options.exchange.as_bytes()) {
+            push_topic_name(&key, sparkplug, &mut response_topic);
+        }
+    }
+    if let Some(text) = content_type {
         Property::ContentType(text).encode(out);
     }
     let mut correlation = amqp.correlation_id().map(|it| it.as_bytes());
-    let mut response_topic = String::new();
     for (name, value) in amqp.headers().unwrap_or_default().iter().flatten() {
         let Some(name) = portable(name.as_bytes()) else {
             continue;
@@ -450,9 +470,13 @@ fn properties_from_amqp(amqp: Properties<'_>, sparkplug: bool, out: &mut Vec<u8>
             (RESPONSE_TOPIC, Value::LongStr(key)) if response_topic.is_empty() => {
                 push_topic_name(key.0, sparkplug, &mut response_topic);
             }
-            (CORRELATION_DATA, Value::LongStr(data)) if correlation.is_none() => {
+            (CORRELATION_ID, Value::LongStr(data)) if correlation.is_none() => {
                 correlation = Some(data.0)
             }
+            (CORRELATION_ID, Value::Binary(data)) if is_amqp10 => {
+                correlation = correlation.or(Some(data))
+            }
+            (amqp10::MESSAGE_ID, _) if is_amqp10 => {}
             (_, Value::LongStr(text)) => portable(text.0).into_iter().for_each(put),
             (_, Value::Bool(flag)) => put(if flag { "true" } else { "false" }),
             (_, Value::Void) => put(""),

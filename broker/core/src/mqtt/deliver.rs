@@ -247,8 +247,7 @@ impl Deliverer<'_> {
             return Admission::Hold;
         }
         if self.terms.version == Version::V5 {
-            let sparkplug = self.options.sparkplug;
-            stored.write_properties(sparkplug, self.clock, &mut self.buffers.properties);
+            stored.write_properties(self.options, self.clock, &mut self.buffers.properties);
         }
         if plan.packet(self.buffers, message).size(self.terms.version) > self.terms.packet_bytes_max
         {

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - A page contains only applied messages, so all replicas return the same message for an offset.
-//! - A step examines a bounded number of bytes.
+//! - A step examines a bounded number of bytes. The cost of filter expressions counts as bytes.
 //! - A read is answered within twice [`WAIT_MILLIS`]. The read of a consumer that is gone
 //!   therefore needs no cancellation.
 
@@ -10,13 +10,14 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use warren_cluster_core::ids::{Instant, Time};
-use warren_cluster_core::machine::{Bodies, Context, Malformed};
+use warren_cluster_core::machine::{Context, Malformed};
 
 use super::block;
 use super::request::{
     Entry, Position, Read, Requester, Source, StreamAnswer, StreamInput, StreamRequest,
 };
 use crate::ids::QueueId;
+use crate::message::filter::Evaluation;
 use crate::shard::effect::Effect;
 use crate::shard::input::Input;
 use crate::shard::queue::stream::{Block, Stream};
@@ -68,6 +69,7 @@ struct Page<'a> {
     entries: Vec<Entry>,
     bytes: usize,
     examined: usize,
+    evaluation: Evaluation,
 }
 
 impl Reads {
@@ -178,7 +180,7 @@ impl Pending {
             });
         };
         let progress = queue.stream().map_or(Progress::AtEnd, |stream| {
-            read_page(self.queue, stream, &self.read, examined, context.bodies)
+            read_page(self.queue, stream, &self.read, examined, context)
         });
         let now = context.now.mono;
         match progress {
@@ -205,14 +207,16 @@ fn read_page(
     stream: &Stream,
     read: &Read,
     examined: &mut usize,
-    bodies: &mut dyn Bodies,
+    context: &mut Context<'_, Effect>,
 ) -> Progress {
+    let bodies = &mut *context.bodies;
     let mut page = Page {
         read,
         next: read.from,
         entries: Vec::new(),
         bytes: 0,
         examined: 0,
+        evaluation: Evaluation::at(context.now.wall.0),
     };
     let mut offset = read.from.offset;
     if read.from.not_before > Time(0) {
@@ -285,7 +289,9 @@ impl Page<'_> {
             }
             self.next.not_before = Time(0);
             let filter = self.read.filter.as_ref();
-            if filter.is_none_or(|filter| filter.matches(message)) {
+            let is_wanted = filter.is_none_or(|it| it.matches(message, &mut self.evaluation));
+            self.examined += std::mem::take(&mut self.evaluation.cost);
+            if is_wanted {
                 self.bytes += message.len();
                 self.entries.push(Entry {
                     offset: offset - 1,

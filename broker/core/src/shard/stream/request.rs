@@ -10,6 +10,7 @@ use warren_protocol::Properties;
 
 use crate::ids::{QueueId, SessionId, Token};
 use crate::message::MessageParts;
+use crate::message::filter::{Evaluation, Expression};
 use crate::shard::effect::{Effect, Reply};
 
 const FILTER_VALUE: &[u8] = b"x-stream-filter-value";
@@ -88,12 +89,13 @@ pub struct Read {
     pub source: Source,
 }
 
-/// Selects messages by their `x-stream-filter-value` header.
+/// Selects messages by their `x-stream-filter-value` header, and by an expression.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Filter {
-    /// The filter values, sorted.
+    /// The filter values, sorted. If there are none, only the expression applies.
     pub(super) values: Vec<Bytes>,
     pub(super) matches_unfiltered: bool,
+    pub(super) expression: Option<Expression>,
 }
 
 /// An answer with the consumer that asked.
@@ -195,11 +197,24 @@ impl Filter {
         Self {
             values,
             matches_unfiltered,
+            expression: None,
         }
     }
 
-    pub(super) fn matches(&self, message: &[u8]) -> bool {
+    /// Adds an expression. Other nodes can read it from cluster version 4 on.
+    #[must_use]
+    pub fn and(self, expression: Option<Expression>) -> Self {
+        Self { expression, ..self }
+    }
+
+    pub(super) fn matches(&self, message: &[u8], evaluation: &mut Evaluation) -> bool {
         let parts = MessageParts::decode(message).unwrap_or_default();
+        let expression = self.expression.as_ref();
+        (self.values.is_empty() || self.has_value(&parts))
+            && expression.is_none_or(|it| it.matches(&parts, evaluation))
+    }
+
+    fn has_value(&self, parts: &MessageParts<'_>) -> bool {
         let headers = Properties::from_raw(parts.properties).headers();
         let value = headers.and_then(|it| it.get(FILTER_VALUE).ok()??.as_long_str());
         value.map_or(self.matches_unfiltered, |value| {

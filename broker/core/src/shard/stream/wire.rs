@@ -16,6 +16,7 @@ use super::request::{
     StreamInput, StreamReply, StreamRequest, Summary,
 };
 use crate::ids::{QueueId, SessionId, Token};
+use crate::message::filter::Expression;
 
 const SEEK: u8 = 1;
 const READ: u8 = 2;
@@ -30,6 +31,9 @@ const CORRUPT: u8 = 5;
 const STORED: u8 = 6;
 const TOO_MANY_OFFSETS: u8 = 7;
 const SUMMARY: u8 = 8;
+
+/// The flag of a filter whose values are followed by an expression.
+const HAS_EXPRESSION: u8 = 2;
 
 /// Bytes that precede each message of a page.
 const ENTRY_HEAD_BYTES: usize = 20;
@@ -86,12 +90,7 @@ pub(in crate::shard) fn put_input(input: &StreamInput, out: &mut impl BufMut) {
             out.put_u32_le(read.bytes);
             out.put_u8(u8::from(read.filter.is_some()));
             if let Some(filter) = &read.filter {
-                out.put_u8(u8::from(filter.matches_unfiltered));
-                out.put_u32_le(filter.values.len() as u32);
-                for value in &filter.values {
-                    out.put_u32_le(value.len() as u32);
-                    out.put_slice(value);
-                }
+                put_filter(filter, out);
             }
         }
         StreamRequest::Store { name, offset } => {
@@ -143,14 +142,32 @@ pub(in crate::shard) fn read_input(reader: &mut Reader<'_>) -> Result<StreamInpu
     })
 }
 
+fn put_filter(filter: &Filter, out: &mut impl BufMut) {
+    let expression = filter.expression.as_ref().map(Expression::source);
+    out.put_u8(u8::from(filter.matches_unfiltered) | expression.map_or(0, |_| HAS_EXPRESSION));
+    out.put_u32_le(filter.values.len() as u32);
+    for value in filter.values.iter().map(|it| &it[..]).chain(expression) {
+        out.put_u32_le(value.len() as u32);
+        out.put_slice(value);
+    }
+}
+
 fn read_filter(reader: &mut Reader<'_>) -> Result<Arc<Filter>, Malformed> {
-    let matches_unfiltered = reader.u8()? != 0;
+    let flags = reader.u8()?;
     let mut values = Vec::new();
     for _ in 0..reader.u32()? {
         let len = reader.u32()? as usize;
         values.push(Bytes::copy_from_slice(reader.take(len)?));
     }
-    Ok(Arc::new(Filter::new(values, matches_unfiltered)))
+    let mut expression = None;
+    if flags & HAS_EXPRESSION != 0 {
+        let len = reader.u32()? as usize;
+        let compiled = Expression::compile(reader.take(len)?);
+        expression = Some(compiled.map_err(|_| reader.malformed("invalid filter expression"))?);
+    }
+    Ok(Arc::new(
+        Filter::new(values, flags & 1 != 0).and(expression),
+    ))
 }
 
 /// Appends a reply. Large messages are attached by reference.

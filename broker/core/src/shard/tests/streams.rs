@@ -8,12 +8,14 @@ use warren_cluster_core::batch::Batch;
 use warren_cluster_core::ids::Time;
 use warren_cluster_core::machine::Machine;
 use warren_cluster_core::send_buffer::SendBuffer;
+use warren_protocol::amqp10::Writer;
 
 use super::backup;
 use crate::definitions::{QueueOptions, Retention};
 use crate::discards::Discard;
 use crate::ids::{QueueId, SessionId, Token};
 use crate::message::MessageParts;
+use crate::message::filter::{Expression, Kind};
 use crate::shard::backup::{Restore, Step, encode_restore};
 use crate::shard::effect::{Effect, Reply};
 use crate::shard::input::Input;
@@ -225,6 +227,24 @@ fn filter_that_matches_nothing_still_advances_the_position() {
         };
         assert_eq!((entries.len(), next.offset), (count, 5));
     }
+}
+
+#[test]
+fn costly_filter_expression_ends_its_page_earlier() {
+    let mut rig = rig(Retention::default());
+    publish(&mut rig, 0..1000, 8);
+    let ends = ["FALSE".to_owned(), ["FALSE"; 100].join(" OR ")].map(|sql| {
+        let source =
+            Writer::collect(|it| _ = it.map(|it| _ = it.ulong(Kind::Sql as u64).string(sql)));
+        let filter = Filter::new(Vec::new(), false).and(Expression::compile(&source).ok());
+        let mut read = page(Position::default(), 9, Source::Leader);
+        read.filter = Some(Arc::new(filter));
+        match stream_request(&mut rig, StreamRequest::Read(read)) {
+            StreamAnswer::Page { entries, next } if entries.is_empty() => next.offset,
+            other => unreachable!("{other:?}"),
+        }
+    });
+    assert!(matches!(ends, [1000, 1..500]), "{ends:?}");
 }
 
 #[test]
