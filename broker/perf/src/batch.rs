@@ -7,6 +7,7 @@
 
 use anyhow::Result;
 use bytes::BytesMut;
+use warren_protocol::amqp10::client::Client;
 use warren_protocol::methods::BasicPublish;
 use warren_protocol::{Method, Properties, ShortStr, content};
 
@@ -22,13 +23,13 @@ type WriteTag = fn(&mut [u8], u64);
 /// The encoded messages of one write.
 #[derive(Debug)]
 pub(super) struct Batch {
-    /// The beginning of a message to each target.
+    /// The beginning of a message to each target. AMQP 1.0 has none.
     heads: Vec<Box<[u8]>>,
     /// The rest of a message, which all targets share.
     content: Box<[u8]>,
     /// The stamp's offset in `content`. `None` if the body is too small for a stamp.
     stamp_at: Option<usize>,
-    buffer: Vec<u8>,
+    buffer: BytesMut,
     /// The length of this batch in `buffer`. The first `written` bytes have been written.
     end: usize,
     written: usize,
@@ -91,7 +92,7 @@ impl Batch {
             heads,
             content: Box::from(content),
             stamp_at,
-            buffer: Vec::new(),
+            buffer: BytesMut::new(),
             end: 0,
             written: 0,
             messages: 0,
@@ -118,7 +119,7 @@ impl Batch {
     pub(super) fn clear(&mut self) -> u64 {
         self.end = 0;
         self.written = 0;
-        if self.heads.len() > 1 {
+        if self.heads.len() != 1 {
             self.buffer.clear();
         }
         std::mem::take(&mut self.messages)
@@ -144,6 +145,27 @@ impl Batch {
         }
         self.end = end;
         self.messages += 1;
+    }
+
+    /// Like [`Self::push`], for a link that has credit.
+    #[inline]
+    pub(super) fn push_amqp10(&mut self, client: &mut Client, link: u32, stamp: &Stamp) {
+        if let Some(bytes) = self
+            .stamp_at
+            .and_then(|at| self.content[at..].first_chunk_mut())
+        {
+            stamp.write(bytes);
+        }
+        client.send(link, &self.content, &mut self.buffer);
+        self.end = self.buffer.len();
+        self.messages += 1;
+    }
+
+    /// Continues a message that the broker's window has interrupted. Returns true if it is whole.
+    pub(super) fn resume(&mut self, client: &mut Client) -> bool {
+        let is_whole = client.resume(&mut self.buffer);
+        self.end = self.buffer.len();
+        is_whole
     }
 
     /// Writes the connection's own output and then the batch, without mixing them. Returns whether

@@ -21,6 +21,7 @@ use warren_protocol::methods::{ChannelOpen, ConnectionClose, ConnectionOpen, Con
 use warren_protocol::preamble::PROTOCOL_HEADER;
 use warren_protocol::{FieldTable, Frame, FrameKind, Method, ShortStr, ShortString, frame};
 
+use super::amqp10::Session;
 use super::stream::Stream;
 use super::uri::{Protocol, Uri};
 use super::websocket::{self, WebSocket};
@@ -90,6 +91,7 @@ pub(super) struct Connection {
     stream: Stream,
     websocket: Option<WebSocket>,
     pub(super) protocol: Protocol,
+    pub(super) amqp10: Option<Box<Session>>,
     input: Vec<u8>,
     /// `input[start..end]` has been read but not parsed.
     start: usize,
@@ -109,7 +111,7 @@ impl Connection {
     pub(super) async fn open(uri: &Uri, options: Options) -> Result<Self> {
         ensure!(
             uri.protocol == Protocol::Amqp,
-            "this load supports only AMQP; pass --uri amqp://HOST"
+            "this load supports only AMQP 0-9-1; pass --uri amqp://HOST"
         );
         let mut connection = Self::dial(uri, options).await?;
         connection
@@ -135,6 +137,7 @@ impl Connection {
         let mut connection = Self {
             stream: Stream::new(stream, uri.tls.as_ref())?,
             websocket: None,
+            amqp10: None,
             protocol: uri.protocol,
             input: vec![0; options.input_bytes],
             start: 0,
@@ -172,6 +175,20 @@ impl Connection {
             parsed: &mut self.start,
             out: &mut self.out,
         }
+    }
+
+    #[inline]
+    pub(super) fn amqp10_parts(&mut self) -> Result<(&mut Session, Buffers<'_>)> {
+        let session = self.amqp10.as_deref_mut();
+        let buffers = Buffers {
+            input: &self.input[self.start..self.end],
+            parsed: &mut self.start,
+            out: &mut self.out,
+        };
+        Ok((
+            session.context("internal error: no AMQP 1.0 session")?,
+            buffers,
+        ))
     }
 
     pub(super) const fn discard_input(&mut self) {
@@ -360,7 +377,9 @@ impl Connection {
         }
         let needed = match self.protocol {
             Protocol::Amqp => frame::bytes_needed(&self.input[..self.end]),
-            Protocol::Mqtt(_) | Protocol::Stomp => (self.end + 1).next_power_of_two(),
+            Protocol::Amqp10 | Protocol::Mqtt(_) | Protocol::Stomp => {
+                (self.end + 1).next_power_of_two()
+            }
         };
         if self.input.len() < needed {
             // The size is bounded, because each protocol's parser refuses oversized frames.

@@ -42,6 +42,10 @@ impl Confirms {
         self.first_tag
     }
 
+    pub(super) fn next_tag(&self) -> u64 {
+        self.first_tag + self.waiting.len() as u64
+    }
+
     pub(super) const fn outstanding(&self) -> usize {
         self.outstanding
     }

@@ -12,6 +12,7 @@ use anyhow::{Result, bail};
 use serde::Serialize;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
+use warren_protocol::amqp10::{self as codec, client::Event};
 use warren_protocol::mqtt::{Packet, QoS};
 use warren_protocol::stomp::HEARTBEAT;
 use warren_protocol::{FrameKind, Method, frame};
@@ -25,7 +26,7 @@ use super::process::{Cost, Usage};
 use super::report::{print, rounded};
 use super::threads::{self, Threads};
 use super::uri::{Protocol, Uri};
-use super::{mqtt, stomp};
+use super::{amqp10, mqtt, stomp};
 
 /// The time limit for closing a connection.
 const CLOSE_LIMIT: Duration = Duration::from_secs(5);
@@ -37,7 +38,7 @@ pub(super) struct Arguments {
     /// Number of connections to open.
     #[arg(long, value_name = "N", default_value_t = 1000)]
     connections: u32,
-    /// Number of channels per AMQP connection. An MQTT or STOMP connection has one subscription.
+    /// Number of channels per AMQP 0-9-1 connection. Other protocols have one link or subscription.
     #[arg(long, value_name = "N", default_value_t = 0)]
     channels: u16,
     /// Number of connections to open concurrently.
@@ -262,6 +263,7 @@ async fn open(shared: &Shared, number: usize) -> Result<Connection> {
     let name = format!("{}-{number}", default_prefix());
     let mut connection = match uri.protocol {
         Protocol::Amqp => Connection::open(uri, options).await?,
+        Protocol::Amqp10 => amqp10::open_idle(uri, options).await?,
         Protocol::Mqtt(_) => {
             let session = mqtt::Session::new(name.clone(), false);
             let (mut connection, _) = mqtt::open(uri, options, &session).await?;
@@ -317,6 +319,7 @@ async fn keep(shared: &Shared, mut connection: Connection) -> Result<()> {
 pub(super) async fn close(connection: Connection) -> Result<()> {
     match connection.protocol {
         Protocol::Amqp => connection.close().await,
+        Protocol::Amqp10 => amqp10::close(connection).await,
         Protocol::Mqtt(_) => mqtt::close(connection).await,
         Protocol::Stomp => stomp::close(connection).await,
     }
@@ -325,6 +328,7 @@ pub(super) async fn close(connection: Connection) -> Result<()> {
 fn put_heartbeat(connection: &mut Connection) {
     match connection.protocol {
         Protocol::Amqp => frame::encode_heartbeat(&mut connection.out),
+        Protocol::Amqp10 => connection.out.extend_from_slice(codec::frame::HEARTBEAT),
         Protocol::Mqtt(_) => mqtt::put(connection, &Packet::PingReq),
         Protocol::Stomp => connection.out.extend_from_slice(HEARTBEAT),
     }
@@ -335,6 +339,10 @@ fn read(shared: &Shared, connection: &mut Connection) -> Result<()> {
     let heartbeats = &shared.heartbeats_received;
     match connection.protocol {
         Protocol::Amqp => read_amqp(shared, connection)?,
+        Protocol::Amqp10 => amqp10::read(connection, |event, _, _| {
+            heartbeats.add(u64::from(event == Event::Heartbeat));
+            Ok(())
+        })?,
         Protocol::Mqtt(_) => {
             while let Some(packet) = mqtt::next(connection)? {
                 heartbeats.add(u64::from(packet == Packet::PingResp));

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use warren_protocol::amqp10::{self as codec, DeliveryState};
 use warren_protocol::methods::{BasicConsume, BasicDeliver, BasicQos};
 use warren_protocol::mqtt::Packet;
 use warren_protocol::{
@@ -21,7 +22,7 @@ use super::gauge::locked;
 use super::histogram::Histogram;
 use super::stamp::Stamp;
 use super::uri::{Protocol, Uri};
-use super::{connections, mqtt, stomp};
+use super::{amqp10, connections, mqtt, stomp};
 
 /// The pause between two connection attempts.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(50);
@@ -62,6 +63,8 @@ struct Reader<'a> {
     last_tag: u64,
     /// The counterpart of `last_tag` in STOMP.
     last_ack_id: Vec<u8>,
+    /// The first and the last unsettled delivery id in AMQP 1.0.
+    unsettled: Option<(u32, u32)>,
     counts: Counts,
 }
 
@@ -119,6 +122,7 @@ impl Consumer {
             unacked: 0,
             last_tag: 0,
             last_ack_id: Vec::new(),
+            unsettled: None,
             counts: Counts::default(),
         };
         while self.control.phase() != Phase::Stop {
@@ -156,6 +160,7 @@ impl Consumer {
                 self.starting = plan.sources(self.id).count() as u32;
                 self.subscribe_amqp(uri).await
             }
+            Protocol::Amqp10 => amqp10::open_consumer(plan, uri, self.id).await,
             Protocol::Mqtt(_) => {
                 self.starting = 1;
                 let mut connection = mqtt::open_consumer(plan, uri, self.id).await?;
@@ -219,6 +224,7 @@ impl Consumer {
         let mut latency = gauge.latency();
         let result = match connection.protocol {
             Protocol::Amqp => self.read_amqp(connection, reader, now, &mut latency),
+            Protocol::Amqp10 => reader.read_amqp10(connection, now, &mut latency),
             Protocol::Mqtt(_) => self.read_mqtt(connection, reader, now, &mut latency),
             Protocol::Stomp => self.read_stomp(connection, reader, now, &mut latency),
         };
@@ -321,6 +327,36 @@ impl Consumer {
 }
 
 impl Reader<'_> {
+    fn read_amqp10(
+        &mut self,
+        connection: &mut Connection,
+        now: u64,
+        latency: &mut Histogram,
+    ) -> Result<()> {
+        amqp10::keep_alive(connection, now);
+        amqp10::read(connection, |event, session, out| {
+            let codec::client::Event::Transfer(piece) = event else {
+                return Ok(());
+            };
+            session.receive(piece, out, |queue, message, out| {
+                (self.arriving.queue, self.arriving.redelivered) =
+                    (queue, !message.header.first_acquirer);
+                self.stamped(message.data.unwrap_or_default(), now, latency);
+                let id = piece.delivery_id;
+                self.unsettled.get_or_insert((id, id)).1 = id;
+                if self.is_ack_due() {
+                    self.accept(out);
+                }
+            })
+        })
+    }
+
+    fn accept(&mut self, out: &mut bytes::BytesMut) {
+        if let Some(ids) = self.unsettled.take() {
+            codec::client::settle(ids, DeliveryState::Accepted, out);
+        }
+    }
+
     #[inline]
     fn delivery(&mut self, deliver: &BasicDeliver<'_>) -> Result<()> {
         let tag = deliver.consumer_tag.as_bytes();
@@ -413,6 +449,7 @@ impl Reader<'_> {
             _ if self.unacked == 0 => {}
             Protocol::Amqp => hot::encode_ack(&mut connection.out, CHANNEL, self.last_tag, true),
             Protocol::Stomp => stomp::put_ack(&mut connection.out, &self.last_ack_id),
+            Protocol::Amqp10 => self.accept(&mut connection.out),
             Protocol::Mqtt(_) => {}
         }
     }

@@ -1,10 +1,11 @@
-//! `warren perf`: a load generator for any AMQP 0-9-1, MQTT or STOMP broker.
+//! `warren perf`: a load generator for any AMQP, MQTT or STOMP broker.
 //!
 //! Invariants:
 //! - It reaches the broker through a URI and does not depend on Warren's server code.
 //! - The summary goes to stdout, and everything else to stderr.
 //! - The exit code is 0 on success, 1 for an error or a `--check` finding, and 2 for invalid flags.
 
+mod amqp10;
 mod arguments;
 mod batch;
 mod bulk;

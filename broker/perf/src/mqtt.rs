@@ -112,7 +112,9 @@ fn checked<'a>(name: &str, text: &'a str) -> Result<&'a str> {
 fn version(connection: &Connection) -> Version {
     match connection.protocol {
         Protocol::Mqtt(version) => version,
-        Protocol::Amqp | Protocol::Stomp => unreachable!("`open` has checked the protocol"),
+        Protocol::Amqp | Protocol::Amqp10 | Protocol::Stomp => {
+            unreachable!("`open` has checked the protocol")
+        }
     }
 }
 

@@ -156,8 +156,11 @@ impl Plan {
             _ if self.uris.iter().any(|it| it.protocol != protocol) => {
                 "all URIs must have the same protocol"
             }
-            Protocol::Amqp | Protocol::Stomp if flags.qos.is_some() => "--qos needs an MQTT URI",
-            Protocol::Amqp => return None,
+            Protocol::Amqp | Protocol::Amqp10 | Protocol::Stomp if flags.qos.is_some() => {
+                "--qos needs an MQTT URI"
+            }
+            Protocol::Amqp10 if self.mandatory => "AMQP 1.0 has no --mandatory; use --confirm",
+            Protocol::Amqp | Protocol::Amqp10 => return None,
             _ if needs_amqp => "--mandatory, --predeclared, --moved-to and streams need AMQP",
             _ if outlasts_consumers && !self.durable => {
                 "in MQTT and STOMP, backlog and --check with --reconnect need --durable"

@@ -10,6 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
+use warren_protocol::amqp10::client::{Client, Event as Frame};
+use warren_protocol::amqp10::{DeliveryState, serial_distance};
 use warren_protocol::hot::{self, Hot};
 use warren_protocol::methods::{ChannelClose, ConfirmSelect};
 use warren_protocol::mqtt::{Packet, Reason};
@@ -24,7 +26,7 @@ use super::gauge::{Gauge, Totals};
 use super::schedule::Schedule;
 use super::stamp::{self, Stamp};
 use super::uri::{Protocol, Uri};
-use super::{mqtt, stomp};
+use super::{amqp10, mqtt, stomp};
 use warren_platform::Timer;
 
 /// The pause between two connection attempts.
@@ -66,6 +68,8 @@ struct Publisher {
     random: u64,
     /// New messages in the batch that is being written.
     batch_new: u64,
+    /// The next message, or the rest of the last one, waits for credit in AMQP 1.0.
+    lacks_credit: bool,
 }
 
 /// Publishes until the producer has sent its share or the load ends.
@@ -108,6 +112,7 @@ pub(super) async fn run(context: Arc<Context>, control: Control, id: u32) -> Res
 async fn close(connection: Connection) -> Result<()> {
     match connection.protocol {
         Protocol::Amqp => close_amqp(connection).await,
+        Protocol::Amqp10 => amqp10::close(connection).await,
         Protocol::Mqtt(_) => mqtt::close(connection).await,
         Protocol::Stomp => stomp::close(connection).await,
     }
@@ -148,6 +153,7 @@ impl Publisher {
             nacked: Vec::new(),
             random: 0x9e37_79b9_7f4a_7c15 ^ u64::from(id) << 32 | 1,
             batch_new: 0,
+            lacks_credit: false,
             context,
         })
     }
@@ -157,6 +163,7 @@ impl Publisher {
         let uri = plan.uri(attempt);
         match uri.protocol {
             Protocol::Amqp => self.connect_amqp(uri).await,
+            Protocol::Amqp10 => amqp10::open_producer(plan, uri, self.id).await,
             Protocol::Mqtt(_) => mqtt::open_producer(plan, uri, self.id).await,
             Protocol::Stomp => {
                 let connection = stomp::open(uri, plan.options()).await?;
@@ -209,7 +216,8 @@ impl Publisher {
             let phase = self.control.phase();
             let publishing = matches!(phase, Phase::Publish { .. });
             if batch.is_written() {
-                self.next_batch(batch, publishing);
+                let client = connection.amqp10.as_mut().map(|it| &mut it.client);
+                self.next_batch(batch, client, publishing);
                 if phase == Phase::Stop || (batch.is_written() && self.is_done(publishing)) {
                     return Ok(());
                 }
@@ -239,12 +247,12 @@ impl Publisher {
             .confirms
             .as_ref()
             .is_none_or(|all| all.outstanding() == 0);
-        all_taken && confirmed && self.resend.is_empty()
+        all_taken && confirmed && self.resend.is_empty() && !self.lacks_credit
     }
 
     /// Waits for the broker, the next message that is due, or the next phase.
     async fn wait(&mut self, connection: &Connection, write: bool, publish: bool) -> Result<()> {
-        let due = if !publish || write || !self.may_send() {
+        let due = if !publish || write || self.lacks_credit || !self.may_send() {
             None
         } else if self.taken >= self.quota {
             Some(self.top_up_ns)
@@ -266,11 +274,12 @@ impl Publisher {
     }
 
     /// Counts the written batch, and fills the next one with the messages that may be sent now.
-    fn next_batch(&mut self, batch: &mut Batch, publishing: bool) {
+    fn next_batch(&mut self, batch: &mut Batch, mut client: Option<&mut Client>, publishing: bool) {
         batch.clear();
         self.count_batch();
         let now = self.context.clock.now();
         self.top_up(now);
+        self.lacks_credit = client.as_mut().is_some_and(|it| !batch.resume(it));
         while !batch.is_full() && self.confirms.as_ref().is_none_or(Confirms::has_capacity) {
             let stamp = match self.resend.pop_front() {
                 Some(stamp) => stamp,
@@ -280,7 +289,17 @@ impl Publisher {
                 },
                 None => break,
             };
-            batch.push((stamp.stream - self.first_stream) as usize, &stamp);
+            let target = stamp.stream - self.first_stream;
+            match &mut client {
+                None => batch.push(target as usize, &stamp),
+                Some(client) if client.can_send(target) => {
+                    batch.push_amqp10(client, target, &stamp)
+                }
+                Some(_) => {
+                    self.lacks_credit = true;
+                    return self.resend.push_front(stamp);
+                }
+            }
             if let Some(confirms) = &mut self.confirms {
                 confirms.sent(stamp);
             }
@@ -341,9 +360,32 @@ impl Publisher {
         let now = self.context.clock.now();
         match connection.protocol {
             Protocol::Amqp => self.read_amqp(connection, now),
+            Protocol::Amqp10 => self.read_amqp10(connection, now),
             Protocol::Mqtt(_) => self.read_mqtt(connection, now),
             Protocol::Stomp => self.read_stomp(connection, now),
         }
+    }
+
+    fn read_amqp10(&mut self, connection: &mut Connection, now: u64) -> Result<()> {
+        amqp10::keep_alive(connection, now);
+        amqp10::read(connection, |frame, _, _| {
+            let (Frame::Outcome { first, last, state }, Some(confirms)) = (frame, &self.confirms)
+            else {
+                return Ok(());
+            };
+            // A delivery id is the lower half of the previous tag.
+            let (oldest, next) = (confirms.first_tag(), confirms.next_tag());
+            let tag = |id| next.min(oldest + u64::from(serial_distance((oldest - 1) as u32, id)));
+            let tags = tag(first)..tag(last.wrapping_add(1));
+            match state {
+                Some(DeliveryState::Accepted) if tags.start == oldest && !tags.is_empty() => {
+                    self.confirmed(tags.end - 1, true, now);
+                }
+                Some(DeliveryState::Accepted) => tags.for_each(|it| self.confirmed(it, false, now)),
+                _ => tags.for_each(|it| self.refused(it, false)),
+            }
+            Ok(())
+        })
     }
 
     fn read_mqtt(&mut self, connection: &mut Connection, now: u64) -> Result<()> {

@@ -19,7 +19,7 @@ const WINDOW: u32 = 200;
 /// If the broker refuses a declaration.
 pub(super) async fn declare(plan: &Plan) -> Result<()> {
     match plan.protocol() {
-        Protocol::Amqp => declare_amqp(plan).await,
+        Protocol::Amqp | Protocol::Amqp10 => declare_amqp(plan).await,
         // A subscription that is not durable begins and ends with its consumer.
         _ if !plan.durable => Ok(()),
         Protocol::Mqtt(_) => mqtt::declare(plan).await,
@@ -59,7 +59,7 @@ async fn declare_amqp(plan: &Plan) -> Result<()> {
 /// When the broker refuses or the connection is lost.
 pub(super) async fn delete(plan: &Plan) -> Result<()> {
     match plan.protocol() {
-        Protocol::Amqp => delete_amqp(plan).await,
+        Protocol::Amqp | Protocol::Amqp10 => delete_amqp(plan).await,
         _ if !plan.durable => Ok(()),
         Protocol::Mqtt(_) => mqtt::delete(plan).await,
         Protocol::Stomp => stomp::delete(plan).await,
@@ -87,7 +87,9 @@ async fn delete_amqp(plan: &Plan) -> Result<()> {
 }
 
 pub(super) async fn connect(plan: &Plan) -> Result<Connection> {
-    let mut connection = Connection::open(plan.uri(0), Options::SMALL).await?;
+    let mut uri = plan.uri(0).clone();
+    uri.protocol = Protocol::Amqp;
+    let mut connection = Connection::open(&uri, Options::SMALL).await?;
     connection.open_channel(CHANNEL).await?;
     Ok(connection)
 }

@@ -1,5 +1,5 @@
 //! AMQP URIs: `amqp://USER:PASSWORD@HOST:PORT/VHOST` (<https://www.rabbitmq.com/docs/uri-spec>).
-//! The URIs of MQTT and STOMP have the same form, with their own schemes.
+//! The URIs of AMQP 1.0, MQTT and STOMP have the same form, with their own schemes.
 
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::str::FromStr;
@@ -11,12 +11,13 @@ use super::stream::Tls;
 
 /// The variable with the password of a URI that has only a user.
 const PASSWORD: &str = "WARREN_PASSWORD";
-const SCHEMES: &str = "the URI must begin with amqp://, mqtt://, stomp://, mqtt+ws:// or \
-                       stomp+ws://; for TLS, append s to the scheme";
+const SCHEMES: &str = "the URI must begin with amqp://, amqp10://, mqtt://, stomp://, \
+                       mqtt+ws:// or stomp+ws://; for TLS, append s to the scheme";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Protocol {
     Amqp,
+    Amqp10,
     Mqtt(Version),
     Stomp,
 }
@@ -49,6 +50,8 @@ impl FromStr for Uri {
         let (protocol, has_tls, default_port) = match parts.scheme {
             "amqp" => (Protocol::Amqp, false, "5672"),
             "amqps" => (Protocol::Amqp, true, "5671"),
+            "amqp10" => (Protocol::Amqp10, false, "5672"),
+            "amqp10s" => (Protocol::Amqp10, true, "5671"),
             "mqtt" => (mqtt(parts.query)?, false, "1883"),
             "mqtts" => (mqtt(parts.query)?, true, "8883"),
             "mqtt+ws" => (mqtt(parts.query)?, false, "15675"),

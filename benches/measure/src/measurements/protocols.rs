@@ -1,4 +1,4 @@
-//! `measure protocols`: MQTT and STOMP on one node, compared with RabbitMQ and Mosquitto.
+//! `measure protocols`: AMQP 1.0, MQTT and STOMP on one node, compared with RabbitMQ and Mosquitto.
 //!
 //! Invariants:
 //! - Each load gets a new broker, so that its memory growth is not hidden by an earlier load.
@@ -13,7 +13,7 @@ use serde_json::Value;
 use warren_launcher::free_port;
 use xtask_call::Call;
 
-use self::Product::{Baseline, Mosquitto, RabbitMq, RabbitMqQuorum, Warren};
+use self::Product::{Baseline, Mosquitto, RabbitMq, RabbitMqQuorum, Warren, Warren091};
 use crate::brokers::{Broker, TempDir};
 use crate::table::{Series, field, markdown, ratio};
 
@@ -56,14 +56,17 @@ enum Product {
     RabbitMqQuorum,
     Mosquitto,
     Baseline,
+    /// Warren with the same load over AMQP 0-9-1.
+    Warren091,
 }
 
-const PRODUCT_NAMES: [&str; 5] = [
+const PRODUCT_NAMES: [&str; 6] = [
     "Warren",
     "RabbitMQ",
     "RabbitMQ, quorum",
     "Mosquitto",
     "baseline",
+    "Warren, 0-9-1",
 ];
 
 #[derive(Clone, Copy)]
@@ -79,7 +82,7 @@ struct Figure {
     /// A JSON pointer into the load's summary.
     pointer: &'static str,
     target: Target,
-    values: [Series; 5],
+    values: [Series; 6],
 }
 
 struct Load {
@@ -167,6 +170,41 @@ fn rate_loads(seconds: u64, rounds: usize) -> Vec<Load> {
     ]
 }
 
+fn amqp10_loads(options: &Options, rounds: usize) -> [Load; 2] {
+    let (seconds, devices) = (options.seconds, options.devices);
+    let durable = format!(
+        "throughput --size 1024 --producers 10 --consumers 10 --queues 10 --durable --persistent \
+         --confirm 500 --prefetch 500 --ack multiple:100 --max-queued 10000 --check --patience 30 \
+         --warmup {} --time {seconds}",
+        seconds as f64 / 4.0
+    );
+    let durable = Load::new(
+        "amqp10",
+        "durable, 1 KiB",
+        durable,
+        &[RabbitMq, RabbitMqQuorum, Warren091],
+    )
+    .figure(
+        "deliveries/s",
+        "/receive_rate",
+        Target::Times(10.0, RabbitMq),
+    )
+    .figure(
+        "deliveries/s",
+        "/receive_rate",
+        Target::Times(0.7, Warren091),
+    );
+    let idle = format!("connections --connections {devices} --time 10 {SOURCES}");
+    let idle = Load::new(
+        "amqp10",
+        &format!("{devices} idle connections"),
+        idle,
+        &[RabbitMq],
+    )
+    .figure("bytes each", "/hold/rss_bytes_each", Target::Below(8192.0));
+    [Load { rounds, ..durable }, idle]
+}
+
 fn capacity_loads(devices: u64, stored: u64) -> Vec<Load> {
     let idle = |scheme: &'static str, others: &'static [Product]| {
         let flags = format!("connections --connections {devices} --time 10 {SOURCES}");
@@ -216,6 +254,7 @@ fn capacity_loads(devices: u64, stored: u64) -> Vec<Load> {
 /// If a load fails on Warren. The failures of other brokers are only listed.
 pub(super) fn run(binary: &Path, rounds: usize, options: &Options) -> Result<()> {
     let mut loads = rate_loads(options.seconds, rounds);
+    loads.extend(amqp10_loads(options, rounds));
     loads.extend(capacity_loads(options.devices, options.stored));
     let only = &options.only;
     loads.retain(|load| only.is_empty() || only.iter().any(|it| load.name.contains(it)));
@@ -236,7 +275,7 @@ pub(super) fn run(binary: &Path, rounds: usize, options: &Options) -> Result<()>
             rows.push(row);
         }
     }
-    let mut head = vec!["64 bytes, one node"];
+    let mut head = vec!["one node, 64 bytes by default"];
     head.extend(PRODUCT_NAMES);
     head.push("target");
     let table = markdown(&head, &rows);
@@ -250,7 +289,7 @@ pub(super) fn run(binary: &Path, rounds: usize, options: &Options) -> Result<()>
 fn compare(binary: &Path, options: &Options, load: &mut Load) -> Vec<(Product, String)> {
     let mut products = [[Warren].as_slice(), load.others].concat();
     products.retain(|it| options.brokers.is_empty() || options.brokers.contains(it));
-    let mut running: [Option<Broker>; 5] = Default::default();
+    let mut running: [Option<Broker>; 6] = Default::default();
     let mut failures = Vec::new();
     for round in 1..=load.rounds {
         for &product in &products {
@@ -273,7 +312,7 @@ fn compare(binary: &Path, options: &Options, load: &mut Load) -> Vec<(Product, S
     failures
 }
 
-fn verdict(target: Target, values: &[Series; 5]) -> String {
+fn verdict(target: Target, values: &[Series; 6]) -> String {
     let own = &values[Warren as usize];
     let (text, is_met) = match target {
         Target::Unset => return String::new(),
@@ -296,7 +335,11 @@ fn verdict(target: Target, values: &[Series; 5]) -> String {
 fn start(binary: &Path, options: &Options, scheme: &str, product: Product) -> Result<Broker> {
     let port = free_port()?;
     let mut broker = match product {
-        Warren if scheme == "amqp" => Broker::warren(binary, &[])?,
+        Warren091 => return Broker::warren(binary, &[]),
+        Warren if scheme.starts_with("amqp") => Broker::warren(binary, &[])?,
+        RabbitMq | RabbitMqQuorum if scheme == "amqp10" => {
+            Broker::rabbitmq_with("", "")?.context("RabbitMQ is not installed")?
+        }
         Warren => start_warren(binary, scheme, port)?,
         RabbitMq | RabbitMqQuorum => start_rabbitmq(scheme, port, product == RabbitMqQuorum)?,
         Mosquitto => start_mosquitto(scheme, port)?,
@@ -308,9 +351,10 @@ fn start(binary: &Path, options: &Options, scheme: &str, product: Product) -> Re
             &[],
         )?,
     };
-    if scheme != "amqp" {
-        broker.uri = format!("{scheme}://127.0.0.1:{port}");
-    }
+    broker.uri = match scheme {
+        "amqp" | "amqp10" => broker.uri.replacen("amqp", scheme, 1),
+        _ => format!("{scheme}://127.0.0.1:{port}"),
+    };
     Ok(broker)
 }
 
@@ -321,7 +365,7 @@ fn measure(binary: &Path, broker: &Broker, load: &mut Load, product: Product) ->
         load.arguments, broker.pids[0]
     );
     let mut call = Call::new(binary).arg("perf").args(flags.split(' '));
-    if product == RabbitMqQuorum && scheme == "stomp" {
+    if product == RabbitMqQuorum && scheme != "mqtt" {
         call = call.arg("--queue-arg=x-queue-type=quorum");
     }
     let output = call.spawn()?.wait_with_output()?;
@@ -400,7 +444,7 @@ mod tests {
 
     #[test]
     fn target_is_judged_only_if_its_figures_exist() {
-        let mut values: [Series; 5] = Default::default();
+        let mut values: [Series; 6] = Default::default();
         values[Warren as usize].0.push(10.0);
         values[RabbitMq as usize].0.push(2.0);
         for (target, end) in [
