@@ -4,17 +4,24 @@ use serde_json::{Value, json};
 
 use crate::admin_v1::{Link, LinkEnd};
 
+impl LinkEnd {
+    /// The protocol's name in a shovel's definition.
+    pub fn protocol(&self) -> &'static str {
+        self.address.as_ref().map_or("amqp091", |_| "amqp10")
+    }
+}
+
 impl Link {
     /// An object with the field names of the proto file.
     pub fn to_json(&self) -> Value {
         let end = |it: &LinkEnd| {
-            let LinkEnd {
-                uri,
-                queue,
-                exchange,
-                routing_key,
-            } = it;
-            json!({ "uri": uri, "queue": queue, "exchange": exchange, "routing_key": routing_key })
+            json!({
+                "uri": it.uri,
+                "queue": it.queue,
+                "exchange": it.exchange,
+                "routing_key": it.routing_key,
+                "address": it.address,
+            })
         };
         json!({
             "id": self.id,

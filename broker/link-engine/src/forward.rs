@@ -112,6 +112,9 @@ impl Route {
         if let Some(properties) = shovel.set_properties(Properties::from_raw(&message.properties)) {
             message.properties = properties;
         }
+        if let ShovelDestination::Address(_) = shovel.destination {
+            return self.annotate(spec, shovel, message, now_seconds);
+        }
         if shovel.adds_forward_headers {
             let mut passed = array_header(message, SHOVELLED);
             passed.insert(0, self.shovel_entry(spec, shovel).into());
@@ -126,6 +129,7 @@ impl Route {
         }
         let (exchange, key) = match &shovel.destination {
             _ if shovel.keeps_routing => return,
+            ShovelDestination::Address(_) => return,
             ShovelDestination::Queue { name, .. } => (Some(ShortString::default()), Some(name)),
             ShovelDestination::Exchange { name, key } => (name.clone(), key.as_ref()),
         };
@@ -137,26 +141,44 @@ impl Route {
         }
     }
 
+    /// The headers become annotations. An AMQP 1.0 receiver may ignore only those with `x-opt-`.
+    fn annotate(&self, spec: &Spec, shovel: &Shovel, message: &mut Message, now_seconds: u64) {
+        let mut headers = FieldTable::new();
+        if shovel.adds_forward_headers {
+            headers = headers
+                .with("x-opt-shovelled-by", self.cluster.as_str())
+                .with("x-opt-shovel-type", shovel_type(shovel))
+                .with("x-opt-shovel-name", text(&spec.name))
+                .with("x-opt-shovel-vhost", &*spec.vhost);
+        }
+        if shovel.adds_timestamp {
+            headers = headers.with(
+                "x-opt-shovelled-timestamp",
+                now_seconds.cast_signed() * 1000,
+            );
+        }
+        if !headers.is_empty() {
+            set_headers(message, &headers);
+        }
+    }
+
     fn shovel_entry(&self, spec: &Spec, shovel: &Shovel) -> FieldTable {
-        let kind = if shovel.is_static {
-            "static"
-        } else {
-            "dynamic"
-        };
         let entry = FieldTable::new()
             .with("shovelled-by", self.cluster.as_str())
-            .with("shovel-type", kind)
+            .with("shovel-type", shovel_type(shovel))
             .with("shovel-name", text(&spec.name))
             .with("shovel-vhost", &*spec.vhost)
             .with("src-uri", self.source_uri.as_str())
             .with("dest-uri", self.destination_uri.as_str());
         let entry = match &shovel.source {
+            ShovelSource::Address { address, .. } => entry.with("src-address", address.as_str()),
             ShovelSource::Queue(name) => entry.with("src-queue", text(name)),
             ShovelSource::Exchange { name, key } => entry
                 .with("src-exchange", text(name))
                 .with("src-exchange-key", text(key)),
         };
         match &shovel.destination {
+            ShovelDestination::Address(_) => entry,
             ShovelDestination::Queue { name, .. } => entry.with("dest-queue", text(name)),
             ShovelDestination::Exchange { name, key } => {
                 let fields = [("dest-exchange", name), ("dest-exchange-key", key)].into_iter();
@@ -166,6 +188,14 @@ impl Route {
                 })
             }
         }
+    }
+}
+
+fn shovel_type(shovel: &Shovel) -> &'static str {
+    if shovel.is_static {
+        "static"
+    } else {
+        "dynamic"
     }
 }
 

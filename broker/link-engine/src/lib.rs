@@ -7,9 +7,10 @@
 //! - [`link`] runs one link. Start there.
 //! - `window`, `position` and [`journal`] decide what may be published and acknowledged. They know
 //!   no wire protocol.
-//! - [`amqp`] speaks AMQP 0-9-1 to the source and the destination.
+//! - [`amqp`] speaks AMQP 0-9-1 to the source and the destination, and `amqp10` AMQP 1.0.
 
 pub mod amqp;
+mod amqp10;
 pub mod assign;
 mod bindings;
 mod context;

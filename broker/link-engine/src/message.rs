@@ -8,6 +8,8 @@ pub struct Message {
     pub exchange: ShortString,
     pub routing_key: ShortString,
     pub properties: Vec<u8>,
+    /// The native part of a message from an AMQP 1.0 source.
+    pub native: Vec<u8>,
     pub body: Vec<u8>,
 }
 

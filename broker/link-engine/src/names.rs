@@ -16,7 +16,7 @@ pub(crate) fn source_exchange<'a>(spec: &'a Spec, job: &'a Job) -> Option<&'a Sh
         Job::Exchange(upstream, _) => Some(upstream.exchange.as_ref().unwrap_or(&spec.name)),
         Job::Shovel(shovel, _) => match &shovel.source {
             ShovelSource::Exchange { name, .. } => Some(name),
-            ShovelSource::Queue(_) => None,
+            ShovelSource::Queue(_) | ShovelSource::Address { .. } => None,
         },
         Job::Queue(..) => None,
     }
@@ -27,7 +27,7 @@ pub(crate) fn given_queue<'a>(spec: &'a Spec, job: &'a Job) -> Option<&'a ShortS
     match job {
         Job::Queue(upstream, ..) => Some(upstream.queue.as_ref().unwrap_or(&spec.name)),
         Job::Shovel(shovel, _) => match &shovel.source {
-            ShovelSource::Queue(queue) => Some(queue),
+            ShovelSource::Queue(queue) | ShovelSource::Address { queue, .. } => Some(queue),
             ShovelSource::Exchange { .. } => None,
         },
         Job::Exchange(..) => None,

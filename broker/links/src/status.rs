@@ -223,12 +223,14 @@ fn ends(spec: &Spec, job: &Job) -> (LinkEnd, LinkEnd) {
         Job::Shovel(shovel, _) => {
             destination = at(&shovel.uris[0]);
             match &shovel.source {
+                ShovelSource::Address { address, .. } => source.address = Some(address.clone()),
                 ShovelSource::Queue(name) => source.queue = Some(text(name)),
                 ShovelSource::Exchange { name, key } => {
                     (source.exchange, source.routing_key) = (Some(text(name)), Some(text(key)));
                 }
             }
             match &shovel.destination {
+                ShovelDestination::Address(address) => destination.address = Some(address.clone()),
                 ShovelDestination::Queue { name, .. } => destination.queue = Some(text(name)),
                 ShovelDestination::Exchange { name, key } => {
                     destination.exchange = name.as_ref().map(text);

@@ -61,9 +61,10 @@ fn shovel_details(link: &proto::Link) -> String {
     let mut details = Vec::new();
     for (prefix, end) in [("src", &link.source), ("dest", &link.destination)] {
         let Some(end) = end else { continue };
-        details.push(format!("{{{prefix}_protocol,amqp091}}"));
+        details.push(format!("{{{prefix}_protocol,{}}}", end.protocol()));
         for (key, value) in [
             ("uri", Some(&end.uri)),
+            ("address", end.address.as_ref()),
             ("queue", end.queue.as_ref()),
             ("exchange", end.exchange.as_ref()),
             ("exchange_key", end.routing_key.as_ref()),

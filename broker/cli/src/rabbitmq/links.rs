@@ -65,14 +65,16 @@ const SHOVELS: [Column<proto::Link>; 19] = [
     ("node", |it| json!(it.node)),
     ("forwarded", |it| json!(it.forwarded)),
     ("backlog", |it| json!(it.backlog)),
-    ("source_protocol", |_| json!(PROTOCOL)),
+    ("source_protocol", |it| protocol(it.source.as_ref())),
     ("source_exchange", |it| {
         end(&it.source, |it| it.exchange.as_ref())
     }),
     ("source_exchange_key", |it| {
         end(&it.source, |it| it.routing_key.as_ref())
     }),
-    ("destination_protocol", |_| json!(PROTOCOL)),
+    ("destination_protocol", |it| {
+        protocol(it.destination.as_ref())
+    }),
     ("destination_exchange", |it| {
         end(&it.destination, |it| it.exchange.as_ref())
     }),
@@ -119,6 +121,13 @@ fn state(link: &proto::Link, failed: &str) -> Value {
     } else {
         &link.state
     })
+}
+
+fn protocol(end: Option<&proto::LinkEnd>) -> Value {
+    json!(
+        end.and_then(|it| it.address.as_ref())
+            .map_or(PROTOCOL, |_| "AMQP 1.0")
+    )
 }
 
 fn end(end: &Option<proto::LinkEnd>, field: fn(&proto::LinkEnd) -> Option<&String>) -> Value {

@@ -5,7 +5,9 @@
 
 use std::sync::Arc;
 
-use warren_broker_core::definitions::links::{DeleteAfter, Shovel, ShovelDestination, Uri};
+use warren_broker_core::definitions::links::{
+    DeleteAfter, Shovel, ShovelDestination, ShovelSource, Uri,
+};
 use warren_protocol::{FieldTable, FieldValue, ShortString};
 
 use super::declarations;
@@ -69,9 +71,23 @@ fn shovel(mut top: Proplist<'_>) -> Result<Shovel, String> {
 
     // In the old form, the ends have only their URIs and declarations.
     let consuming = if is_old { &mut top } else { &mut source };
-    let queue = required("queue", consuming.name("queue")?)?;
+    let key = source_uris[0]
+        .amqp10
+        .as_ref()
+        .map_or("queue", |_| "source_address");
+    let queue = required(key, consuming.name(key)?)?;
+    let address = source_uris[0]
+        .amqp10
+        .as_ref()
+        .map(|_| ShovelSource::at(&queue));
     let publishing = if is_old { &mut top } else { &mut destination };
-    let target = target(publishing, is_local, &mut notes)?;
+    let target = match uris[0].amqp10 {
+        Some(_) => ShovelDestination::at(&required(
+            "target_address",
+            publishing.name("target_address")?,
+        )?),
+        None => target(publishing, is_local, &mut notes)?,
+    };
     let properties = properties(publishing)?;
     let mut shovel = Shovel::new_static((source_uris, queue), (uris, target), properties)
         .map_err(|name| format!("'publish_properties': '{name}' has an invalid value"))?;
@@ -79,6 +95,8 @@ fn shovel(mut top: Proplist<'_>) -> Result<Shovel, String> {
     shovel.adds_timestamp = publishing.flag("add_timestamp_header")?;
     set_consumer(&mut shovel, if is_old { &mut top } else { &mut source })?;
     (shovel.source_declarations, shovel.declarations) = (source_declarations, declarations);
+    shovel.source = address.unwrap_or(shovel.source);
+    shovel.check_amqp10()?;
 
     let delay = |term| parsed::<f64>(term).filter(|it| it.is_finite());
     if let Some(seconds) = top.take("reconnect_delay", "a number", delay)? {
@@ -101,11 +119,11 @@ fn shovel(mut top: Proplist<'_>) -> Result<Shovel, String> {
 
 /// Also returns whether the end has the protocol `local`.
 fn uris(end: &mut Proplist<'_>, notes: &mut Vec<String>) -> Result<(Vec<Uri>, bool), String> {
-    let is_local = match end.take("protocol", "an atom", Term::text)? {
-        None | Some("amqp091") => false,
+    let protocol = end.take("protocol", "an atom", Term::text)?;
+    let is_local = match protocol {
+        None | Some("amqp091" | "amqp10") => false,
         Some("local") => true,
-        Some("amqp10") => return Err("AMQP 1.0 is not supported; use amqp091".to_owned()),
-        Some(_) => return Err("'protocol' must be amqp091 or local".to_owned()),
+        Some(_) => return Err("'protocol' must be amqp091, amqp10 or local".to_owned()),
     };
     let key = ["uris", "brokers", "broker"]
         .into_iter()
@@ -116,7 +134,7 @@ fn uris(end: &mut Proplist<'_>, notes: &mut Vec<String>) -> Result<(Vec<Uri>, bo
     })?;
     let mut uris = Vec::new();
     for text in required("uris", texts.filter(|it| !it.is_empty()))? {
-        let (mut uri, mut more) = Uri::parse_static(text)?;
+        let (mut uri, mut more) = Uri::parse_static(text, protocol == Some("amqp10"))?;
         more.retain(|it| !notes.contains(it));
         notes.append(&mut more);
         uri.address.take_if(|_| is_local);

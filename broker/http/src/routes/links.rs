@@ -27,6 +27,7 @@ const END: Schema = Object(
         ("queue", Optional(&Text)),
         ("exchange", Optional(&Text)),
         ("routing_key", Optional(&Text)),
+        ("address", Optional(&Text)),
     ],
 );
 const TOTALS: Schema = Object(
@@ -201,7 +202,8 @@ fn shovel_status(link: &Link) -> Value {
     for (prefix, end) in [("src", &link.source), ("dest", &link.destination)] {
         let Some(end) = end else { continue };
         let fields = [
-            ("protocol", Some("amqp091")),
+            ("protocol", Some(end.protocol())),
+            ("address", end.address.as_deref()),
             ("uri", Some(&*end.uri)),
             ("queue", end.queue.as_deref()),
             ("exchange", end.exchange.as_deref()),

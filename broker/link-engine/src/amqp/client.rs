@@ -37,9 +37,9 @@ pub struct Wire {
     /// The driver sets this whenever it adds input.
     pub has_received: bool,
     /// The client parses nothing until the link has memory for the next message.
-    is_waiting: bool,
+    pub(crate) is_waiting: bool,
     /// The unparsed bytes of the body that the link has memory for.
-    admitted_bytes: usize,
+    pub(crate) admitted_bytes: usize,
 }
 
 impl Wire {
@@ -47,6 +47,18 @@ impl Wire {
     pub const INPUT_BYTES_MAX: usize = 256 * 1024;
     /// The unparsed bytes that every connection may hold, however little memory there is.
     pub const OWN_INPUT_BYTES: usize = 16 * 1024;
+    /// Publishing pauses while this many bytes are unsent.
+    pub(crate) const OUTPUT_BYTES_MAX: usize = 256 * 1024;
+
+    /// Frees the buffer space that a burst or a large message has left behind. A large message
+    /// that is still being sent is not copied.
+    pub(crate) fn trim(&mut self) {
+        for buffer in [&mut self.input, &mut self.output] {
+            if buffer.len() <= 2 * Self::INPUT_BYTES_MAX {
+                *buffer = BytesMut::from(&buffer[..]);
+            }
+        }
+    }
 
     /// The driver reads only while this holds, so a link that takes no events applies
     /// back-pressure.
@@ -106,7 +118,8 @@ pub enum Event {
 
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Error {
-    /// The broker has closed the channel. The client opens it again.
+    /// The broker has closed the channel. The client opens it again. A refusal in AMQP 1.0 has
+    /// the code 0.
     #[error("{text}")]
     Channel { code: u16, text: String },
     #[error("the broker closed the connection: {text}")]
@@ -502,6 +515,7 @@ mod tests {
             exchange: binary.to_short_string(),
             routing_key: binary.to_short_string(),
             properties: Properties::EMPTY.edit().correlation_id(binary).finish(),
+            native: Vec::new(),
             body: vec![9; body_bytes],
         }
     }

@@ -1,6 +1,5 @@
 //! A connection to a broker, with heartbeats, and with time limits for its calls and its close.
 
-use bytes::BytesMut;
 use warren_broker_core::definitions::links::Uri;
 use warren_cluster_core::ids::Instant;
 use warren_protocol::{Method, frame};
@@ -199,17 +198,6 @@ impl Connection {
     pub(super) fn finish(&mut self, cx: &mut Context<'_>) -> bool {
         self.close(cx.now.mono);
         self.has_closed() || self.close_by.is_some_and(|at| cx.is_due(at))
-    }
-
-    /// Frees the buffer space that a burst or a large message has left behind. A large message
-    /// that is still being sent is not copied.
-    pub(crate) fn trim(&mut self) {
-        let wire = self.wire();
-        for buffer in [&mut wire.input, &mut wire.output] {
-            if buffer.len() <= 2 * Wire::INPUT_BYTES_MAX {
-                *buffer = BytesMut::from(&buffer[..]);
-            }
-        }
     }
 }
 

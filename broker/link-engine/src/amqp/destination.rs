@@ -10,19 +10,18 @@ use warren_cluster_core::ids::Instant;
 use warren_protocol::methods::ConfirmSelect;
 use warren_protocol::{FieldTable, Method, ShortString};
 
-use super::client::{Error, Event};
+use super::client::{Error, Event, Wire};
 use super::connection::Connection;
 use super::methods::{self, QueueFlags};
 use crate::context::{Context, Facts};
 use crate::message::Message;
 
-/// Publishing pauses while this many bytes are unsent.
-const OUTPUT_BYTES_MAX: usize = 256 * 1024;
 /// The time between two passive declares of a queue whose `x-expires` is long or unknown.
 const TOUCH_MILLIS_MAX: u64 = 2000;
 const TOUCH_MILLIS_MIN: u64 = 50;
 
 /// The destination's response to publishes.
+#[derive(PartialEq, Eq, Debug)]
 pub(crate) enum Outcome {
     /// With the sequence number, and whether it covers all earlier ones.
     Stored((u64, bool)),
@@ -58,7 +57,7 @@ pub(crate) struct Destination {
 fn queue_of(facts: &Facts) -> Option<(&ShortString, Option<&FieldTable>)> {
     match &facts.job.shovel()?.destination {
         ShovelDestination::Queue { name, arguments } => Some((name, arguments.as_ref())),
-        ShovelDestination::Exchange { .. } => None,
+        ShovelDestination::Exchange { .. } | ShovelDestination::Address(_) => None,
     }
 }
 
@@ -68,7 +67,7 @@ fn exchange_of(facts: &Facts) -> Option<&ShortString> {
         ShovelDestination::Exchange { name, .. } => {
             name.as_ref().filter(|it| !it.as_bytes().is_empty())
         }
-        ShovelDestination::Queue { .. } => None,
+        ShovelDestination::Queue { .. } | ShovelDestination::Address(_) => None,
     }
 }
 
@@ -165,7 +164,7 @@ impl Destination {
     }
 
     pub(crate) fn has_capacity(&self) -> bool {
-        self.connection.client.wire.output.len() < OUTPUT_BYTES_MAX
+        self.connection.client.wire.output.len() < Wire::OUTPUT_BYTES_MAX
     }
 
     pub(crate) fn publish(&mut self, message: &Message) -> Result<(), Error> {

@@ -112,7 +112,7 @@ impl Setup {
             (Step::BindQueue, Job::Shovel(shovel, _)) => {
                 let key = match &shovel.source {
                     ShovelSource::Exchange { key, .. } => key.as_short_str(),
-                    ShovelSource::Queue(_) => ShortStr::EMPTY,
+                    ShovelSource::Queue(_) | ShovelSource::Address { .. } => ShortStr::EMPTY,
                 };
                 connection.call(&methods::bind_queue(&self.queue, exchange, key), now);
             }

@@ -47,6 +47,8 @@ pub(crate) enum SourceEvent {
     Delivered(Delivery),
     /// See [`Event::Oversized`].
     Oversized(u64),
+    /// A message cannot be converted, for this reason.
+    Unreadable(String),
     /// The consumer was not started, because the source is a stream.
     FoundStream,
 }

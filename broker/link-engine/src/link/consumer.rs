@@ -98,7 +98,7 @@ impl Link {
         let Some(source) = &mut self.source else {
             return is_wanted;
         };
-        if source.consumer == Consumer::Active {
+        if source.consumer() == Consumer::Active {
             self.is_punctual = false;
             self.journal.state.has_read_stream |= self.cursor.is_some();
             // The message that the check waits for may be the one that is not read yet.
@@ -154,7 +154,7 @@ impl Link {
             demand.seen_at = now;
         }
         // Cancelling the last consumer would delete an auto-delete queue with its messages.
-        let is_consuming = self.source.as_ref().map(|it| it.consumer) != Some(Consumer::Absent);
+        let is_consuming = self.source.as_ref().map(|it| it.consumer()) != Some(Consumer::Absent);
         let stays = row.auto_delete && is_consuming;
         if stays && !self.notes.contains_key("auto-delete") {
             let text = "the queue is auto-delete, so the upstream deletes its queue with its \

@@ -5,8 +5,9 @@
 use warren_broker_core::definitions::links::Uri;
 use warren_cluster_core::ids::Instant;
 
+use super::protocols::{Destination, Source};
 use super::{Link, Phase};
-use crate::amqp::{Destination, Error, Source};
+use crate::amqp::Error;
 use crate::context::{Context, Effect, End};
 use crate::names;
 use crate::plan::Job;
@@ -87,7 +88,7 @@ impl Link {
         let Some(source) = &mut self.source else {
             // Otherwise only the timer of a ready source would do this.
             if let Some(destination) = &mut self.destination {
-                destination.connection.trim();
+                destination.connection().wire().trim();
             }
             if let Some(uri) = self.connect(End::Source, cx) {
                 let link = (&self.facts, &self.journal);
@@ -184,7 +185,7 @@ impl Link {
 
     /// Counts a destination queue that has disappeared with forwarded messages.
     fn count_loss(&mut self) {
-        let destination = self.destination.as_mut();
+        let destination = self.destination.as_mut().and_then(Destination::as_amqp091);
         let was_missing = destination.is_some_and(|it| std::mem::take(&mut it.was_missing));
         let has_forwarded = self.journal.state.forwarded > 0 || self.counts.forwarded > 0;
         if was_missing && has_forwarded && !std::mem::replace(&mut self.has_counted_loss, true) {

@@ -9,7 +9,7 @@
 use warren_cluster_core::ids::Instant;
 
 use super::Link;
-use crate::amqp::Source;
+use super::protocols::Source;
 use crate::context::Context;
 
 /// The bytes that each link may hold outside the budget.

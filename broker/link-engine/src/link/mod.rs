@@ -15,6 +15,7 @@ mod cleanup;
 mod consumer;
 mod ends;
 mod memory;
+mod protocols;
 mod status;
 mod stop;
 #[cfg(test)]
@@ -24,7 +25,6 @@ mod transfer;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use warren_broker_core::definitions::links::ShovelDestination;
 use warren_broker_core::topology::Topology;
 use warren_cluster_core::ids::{Instant, Now};
 
@@ -32,9 +32,10 @@ use self::cleanup::Cleanup;
 use self::consumer::Demand;
 use self::ends::Attempts;
 pub use self::memory::Budget;
+use self::protocols::{Connection, Destination, Source};
 pub use self::status::{Counts, State};
 pub use self::transfer::Moved;
-use crate::amqp::{Connection, Destination, Source, Wire};
+use crate::amqp::Wire;
 use crate::context::{Context, Effect, End, Facts};
 use crate::forward::Route;
 use crate::journal::{Journal, Stored};
@@ -136,7 +137,7 @@ impl Link {
         }
         let (shovel, state) = (job.shovel(), &journal.state);
         let has_one_queue = match shovel {
-            Some(shovel) => matches!(shovel.destination, ShovelDestination::Queue { .. }),
+            Some(shovel) => shovel.destination.queue().is_some(),
             None => matches!(job, Job::Queue(..)),
         };
         let seconds = shovel.and_then(|it| it.delete_after_seconds);
@@ -236,11 +237,11 @@ impl Link {
         matches!(self.phase, Phase::Running | Phase::Draining(_))
     }
 
-    fn connection(&mut self, end: End) -> Option<&mut Connection> {
+    fn connection(&mut self, end: End) -> Option<Connection<'_>> {
         match (end, &mut self.phase) {
-            (End::Source, Phase::Cleaning(cleanup)) => cleanup.connection(),
-            (End::Source, _) => Some(&mut self.source.as_mut()?.connection),
-            (End::Destination, _) => Some(&mut self.destination.as_mut()?.connection),
+            (End::Source, Phase::Cleaning(cleanup)) => cleanup.connection().map(Connection::V091),
+            (End::Source, _) => Some(self.source.as_mut()?.connection()),
+            (End::Destination, _) => Some(self.destination.as_mut()?.connection()),
         }
     }
 

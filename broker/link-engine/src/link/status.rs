@@ -7,7 +7,8 @@
 //!   node relies on that when it waits for new links to bind their queues.
 
 use super::Link;
-use crate::amqp::{Consumer, Source};
+use super::protocols::Source;
+use crate::amqp::Consumer;
 use crate::context::{Context, Effect, End};
 use crate::plan::Job;
 use crate::position::Cursor;
@@ -81,7 +82,7 @@ impl Link {
 
     pub(super) fn update_status(&mut self, cx: &mut Context<'_>) {
         let source = self.source.as_ref().filter(|_| self.has_source());
-        let consumer = source.map(|it| it.consumer);
+        let consumer = source.map(Source::consumer);
         let is_federated_queue = matches!(self.facts.job, Job::Queue(..));
         let is_counted = consumer != Some(Consumer::Absent) || !is_federated_queue;
         // The length of a stream includes the messages that were already forwarded.

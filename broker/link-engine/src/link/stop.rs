@@ -71,7 +71,7 @@ impl Link {
         }
         let last_publish = Instant(until.0 - LAST_CONFIRMS_MILLIS * 1000);
         let source = self.source.as_ref().filter(|_| self.has_source());
-        let may_receive = source.is_some_and(|it| it.consumer != Consumer::Absent);
+        let may_receive = source.is_some_and(|it| it.consumer() != Consumer::Absent);
         let has_work = may_receive || !self.window.is_empty();
         has_work && !self.window.is_refused() && !cx.is_due(last_publish)
     }

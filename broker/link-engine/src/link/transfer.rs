@@ -3,8 +3,9 @@
 use warren_broker_core::definitions::Overflow;
 use warren_broker_core::definitions::links::ShovelDestination;
 
+use super::protocols::Source;
 use super::{Link, Phase};
-use crate::amqp::{Error, Outcome, Source, SourceEvent};
+use crate::amqp::{self, Error, Outcome, SourceEvent};
 use crate::context::{Context, End};
 use crate::message::{Delivery, Message};
 use crate::plan::Job;
@@ -34,12 +35,14 @@ impl Link {
                 (Some(Moved::Stored(sequence)), _) => Outcome::Stored((sequence, false)),
                 (Some(Moved::Refused(sequence)), _) => Outcome::Refused((sequence, false)),
                 (Some(Moved::Failed(cause)), _) => return Err(Error::Other(cause)),
-                (Some(Moved::QueueIsMissing), Some(shovel)) => match &shovel.destination {
-                    ShovelDestination::Queue { name, .. } => {
-                        return Err(destination.missing(name, &self.facts));
+                (Some(Moved::QueueIsMissing), Some(shovel)) => {
+                    match (&shovel.destination, destination.as_amqp091()) {
+                        (ShovelDestination::Queue { name, .. }, Some(destination)) => {
+                            return Err(destination.missing(name, &self.facts));
+                        }
+                        _ => continue,
                     }
-                    ShovelDestination::Exchange { .. } => continue,
-                },
+                }
                 _ => match destination.next_outcome(&self.facts)? {
                     Some(outcome) => outcome,
                     None => break,
@@ -87,6 +90,12 @@ impl Link {
                 Some(SourceEvent::FoundStream) => self.found_stream(),
                 Some(_) if self.discards => {}
                 Some(SourceEvent::Delivered(delivery)) => self.take_delivery(delivery, cx)?,
+                Some(SourceEvent::Unreadable(cause)) => {
+                    self.discards = true;
+                    self.halt = Some(format!(
+                        "cannot forward a message: {cause}; remove it, and then restart the link"
+                    ));
+                }
                 Some(SourceEvent::Oversized(bytes)) => {
                     self.discards = true;
                     self.halt = Some(format!(
@@ -107,7 +116,7 @@ impl Link {
             .is_some_and(|it| it.tend(&self.facts, keeps_queue, cx));
         if is_due {
             for end in [End::Source, End::Destination] {
-                self.connection(end).into_iter().for_each(|it| it.trim());
+                self.wire(end).into_iter().for_each(|it| it.trim());
             }
         }
         Ok(())
@@ -120,7 +129,7 @@ impl Link {
         }
         let (tag, mut offset) = (delivery.tag, None);
         if let Some(cursor) = &mut self.cursor {
-            offset = Source::offset_of(&delivery.message);
+            offset = amqp::Source::offset_of(&delivery.message);
             let message = (offset, &delivery.message.body[..]);
             let verdict = cursor.accept(&mut self.journal.state, message, cx);
             if verdict.map_err(Error::Other)? == Verdict::Acknowledge {

@@ -68,7 +68,7 @@ pub(crate) struct Window {
 
 impl Entry {
     fn bytes(&self) -> usize {
-        let size = |it: &Message| it.properties.len() + it.body.len();
+        let size = |it: &Message| it.properties.len() + it.native.len() + it.body.len();
         ENTRY_BYTES + self.message.as_ref().map_or(0, size)
     }
 }

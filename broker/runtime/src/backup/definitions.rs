@@ -74,7 +74,7 @@ fn abandoned_queues(definitions: &Definitions, old: &str, new: &str) -> Vec<Stri
                         let queue = format!("shovel: {exchange} -> {old}:{vhost}:{name}");
                         Some((queue, it.source_uris))
                     }
-                    ShovelSource::Queue(_) => None,
+                    ShovelSource::Queue(_) | ShovelSource::Address { .. } => None,
                 }),
                 Component::Upstream | Component::UpstreamSet => None,
             };

@@ -99,7 +99,8 @@ pub(super) fn local_sources(topology: &Topology, shovel: &ParameterRow) -> Vec<A
     let Ok(shovel) = Shovel::parse(shovel) else {
         return Vec::new();
     };
-    let ShovelSource::Queue(name) = &shovel.source else {
+    let (ShovelSource::Queue(name) | ShovelSource::Address { queue: name, .. }) = &shovel.source
+    else {
         return Vec::new();
     };
     let local = shovel.source_uris.iter().filter(|it| it.address.is_none());

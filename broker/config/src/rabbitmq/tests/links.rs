@@ -100,7 +100,7 @@ fn key_of_a_static_shovel_without_effect_causes_a_note() {
 #[test]
 fn static_shovel_that_cannot_run_prevents_the_start_and_is_named() {
     for (from, to, cause) in [
-        ("amqp091", "amqp10", "source: AMQP 1.0"),
+        ("amqp091", "amqp10", "'source_address' is required"),
         ("{queue, <<>>}, {pre", "{pre", "'queue' is required"),
         ("@one", "/x@one", "percent-encode"),
         (
@@ -141,4 +141,14 @@ fn tls_options_of_links_are_read_and_those_without_effect_cause_notes() {
     );
     let old = of_conf("amqp_client.ssl_options.versions.1 = tlsv1").expect("0.3.0 starts with it");
     assert_eq!(old.amqp_client.tls_versions.len(), 2);
+}
+
+#[test]
+fn static_shovel_has_addresses_in_amqp10() {
+    let it = shovel(
+        r#"{source, [{protocol, amqp10}, {uris, ["amqp://a"]}, {source_address, <<"in">>}]},
+        {destination, [{protocol, amqp10}, {uris, ["amqp://b"]}, {target_address, <<"out">>}]}"#,
+    );
+    assert!(matches!(it.source, ShovelSource::Address { address, .. } if address == "in"));
+    assert_eq!(it.destination, ShovelDestination::Address("out".to_owned()));
 }

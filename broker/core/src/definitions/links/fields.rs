@@ -141,7 +141,7 @@ impl Fields {
         Ok(table?.unwrap_or_default())
     }
 
-    pub(super) fn uris(&mut self, key: &str) -> Result<Vec<Uri>, String> {
+    pub(super) fn uris(&mut self, key: &str, is_amqp10: bool) -> Result<Vec<Uri>, String> {
         let texts = self.take(key, "a URI or a list of URIs", |value| {
             let values = value
                 .as_array()
@@ -153,7 +153,7 @@ impl Fields {
         let texts = texts.ok_or_else(|| format!("'{key}' is required"))?;
         let parse = |text: &String| {
             let mut remarks = Remarks::default();
-            let uri = Uri::parse_with(text, &mut remarks);
+            let uri = Uri::parse_with(text, is_amqp10, &mut remarks);
             self.remarks.append(key, remarks);
             uri.map_err(|cause| format!("'{key}': {cause}"))
         };

@@ -25,7 +25,7 @@ pub use self::shovel::{
 };
 pub use self::tls::{ServerName, TlsFiles};
 pub use self::upstream::{Upstream, set_members};
-pub use self::uri::{Address, Uri};
+pub use self::uri::{Address, Amqp10Options, Sasl, Uri};
 use super::{ParameterKey, ParameterRow};
 
 /// The cluster version from which all nodes run shovels and federation links.

@@ -1,5 +1,6 @@
 //! Describes a shovel, and parses the parameter of a dynamic one.
 
+use warren_protocol::amqp10::address;
 use warren_protocol::table::{FieldTable, FieldValue};
 use warren_protocol::{Properties, PropertiesEditor, ShortStr, ShortString};
 
@@ -54,7 +55,29 @@ pub struct Shovel {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ShovelSource {
     Queue(ShortString),
-    Exchange { name: ShortString, key: ShortString },
+    Exchange {
+        name: ShortString,
+        key: ShortString,
+    },
+    /// An address of AMQP 1.0. `queue` is the name in `/queues/NAME`, or else the whole address.
+    Address {
+        address: String,
+        queue: ShortString,
+    },
+}
+
+impl ShovelSource {
+    #[must_use]
+    pub fn at(address: &ShortString) -> Self {
+        Self::Address {
+            queue: queue_at(address.as_bytes()).unwrap_or_else(|| address.clone()),
+            address: String::from_utf8_lossy(address.as_bytes()).into_owned(),
+        }
+    }
+}
+
+fn queue_at(address: &[u8]) -> Option<ShortString> {
+    ShortString::try_from(&*address::queue_name(address)?).ok()
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -69,6 +92,25 @@ pub enum ShovelDestination {
         name: Option<ShortString>,
         key: Option<ShortString>,
     },
+    /// An address of AMQP 1.0.
+    Address(String),
+}
+
+impl ShovelDestination {
+    #[must_use]
+    pub fn at(address: &ShortString) -> Self {
+        Self::Address(String::from_utf8_lossy(address.as_bytes()).into_owned())
+    }
+
+    /// The queue's name, if the destination is known to be one queue.
+    #[must_use]
+    pub fn queue(&self) -> Option<ShortString> {
+        match self {
+            Self::Queue { name, .. } => Some(name.clone()),
+            Self::Address(address) => queue_at(address.as_bytes()),
+            Self::Exchange { .. } => None,
+        }
+    }
 }
 
 /// When a shovel deletes its own parameter.
@@ -111,17 +153,18 @@ impl Shovel {
         fields.rename("publish-properties", "dest-publish-properties");
         fields.skip_ack_mode()?;
         skip_protection(&mut fields)?;
+        let (source_uris, uris) = (uris(&mut fields, "src")?, uris(&mut fields, "dest")?);
         let mut shovel = Self {
-            source_uris: uris(&mut fields, "src")?,
-            uris: uris(&mut fields, "dest")?,
-            source: source(&mut fields)?,
+            source: source(&mut fields, &source_uris[0])?,
+            source_uris,
             source_arguments: queue_arguments(&mut fields, "src", is_predeclared)?,
             consumer_tag: fields.text("src-consumer-name")?.unwrap_or_default(),
             consumer_arguments: fields.table("src-consumer-args")?,
             prefetch: fields.prefetch("src-prefetch-count")?,
             delete_after: delete_after(&mut fields)?,
             delete_after_seconds: duration(&mut fields)?,
-            destination: destination(&mut fields, is_predeclared)?,
+            destination: destination(&mut fields, &uris[0], is_predeclared)?,
+            uris,
             keeps_routing: fields.flag("dest-keep-routing")?,
             keeps_order: fields.flag("dest-keep-order")?,
             adds_forward_headers: fields.flag("dest-add-forward-headers")?,
@@ -134,6 +177,7 @@ impl Shovel {
             notes: Vec::new(),
         };
         let mut remarks = fields.finish()?;
+        shovel.check_amqp10()?;
         let is_local = |uri: &Uri| uri.address.is_none() && uri.password.is_none();
         let has_queue = matches!(shovel.destination, ShovelDestination::Queue { .. });
         if shovel.keeps_routing && !(has_queue && shovel.uris.iter().all(is_local)) {
@@ -210,10 +254,42 @@ impl Shovel {
             .any(|(key, _)| key.as_bytes().starts_with(b"x-stream-"))
     }
 
+    /// # Errors
+    /// The first setting that an AMQP 1.0 end of this shovel cannot honour.
+    pub fn check_amqp10(&self) -> Result<(), String> {
+        if matches!(self.destination, ShovelDestination::Address(_))
+            && !(self.properties.is_empty() && self.declarations.is_empty())
+        {
+            return Err("an AMQP 1.0 destination has no publish properties or declarations".into());
+        }
+        let ShovelSource::Address { address, .. } = &self.source else {
+            return Ok(());
+        };
+        let is_local = self.source_uris.iter().any(|it| it.address.is_none());
+        let mut arguments = self.consumer_arguments.iter();
+        let cause = if is_local && queue_at(address.as_bytes()).is_none() {
+            "without a host needs an address of the form /queues/NAME"
+        } else if arguments.any(|it| it.0.as_bytes() != b"x-stream-offset") {
+            "supports only the consumer argument x-stream-offset"
+        } else if self.delete_after == DeleteAfter::QueueLength {
+            "has no queue-length; delete the shovel after a number of messages instead"
+        } else if self.keeps_routing || !self.source_declarations.is_empty() {
+            "supports neither 'dest-keep-routing' nor declarations"
+        } else {
+            return Ok(());
+        };
+        Err(format!("an AMQP 1.0 source {cause}"))
+    }
+
     fn is_loop(&self) -> bool {
         let is_source = |uri| self.source_uris.iter().any(|it| it.is_same_place(uri));
         let returns = match (&self.source, &self.destination) {
-            (ShovelSource::Queue(from), ShovelDestination::Queue { name, .. }) => from == name,
+            (ShovelSource::Address { address, .. }, ShovelDestination::Address(to)) => {
+                address == to
+            }
+            (ShovelSource::Queue(from) | ShovelSource::Address { queue: from, .. }, to) => {
+                to.queue().as_ref() == Some(from)
+            }
             (
                 ShovelSource::Exchange { name: from, .. },
                 ShovelDestination::Exchange { name, key: None },
@@ -236,9 +312,9 @@ fn uris(fields: &mut Fields, end: &str) -> Result<Vec<Uri>, String> {
     let key = format!("{end}-protocol");
     let protocol = fields.choice(&key, &["amqp091", "local", "amqp10"])?;
     if protocol == Some("amqp10") {
-        return Err(format!("'{key}': AMQP 1.0 is not supported; use amqp091"));
+        fields.remarks.mark_recent("AMQP 1.0");
     }
-    let mut uris = fields.uris(&format!("{end}-uri"))?;
+    let mut uris = fields.uris(&format!("{end}-uri"), protocol == Some("amqp10"))?;
     if protocol == Some("local") {
         uris.iter_mut().for_each(|it| it.address = None);
     }
@@ -267,7 +343,16 @@ fn queue_arguments(
     Ok((!given.unwrap_or(is_predeclared)).then_some(arguments))
 }
 
-fn source(fields: &mut Fields) -> Result<ShovelSource, String> {
+fn amqp10_address(fields: &mut Fields, key: &str) -> Result<ShortString, String> {
+    fields
+        .name(key)?
+        .ok_or_else(|| format!("'{key}' is required for AMQP 1.0"))
+}
+
+fn source(fields: &mut Fields, uri: &Uri) -> Result<ShovelSource, String> {
+    if uri.amqp10.is_some() {
+        return Ok(ShovelSource::at(&amqp10_address(fields, "src-address")?));
+    }
     let key = fields.text("src-exchange-key")?.unwrap_or_default();
     match (fields.name("src-queue")?, fields.name("src-exchange")?) {
         (Some(name), None) => Ok(ShovelSource::Queue(name)),
@@ -276,11 +361,30 @@ fn source(fields: &mut Fields) -> Result<ShovelSource, String> {
     }
 }
 
-fn destination(fields: &mut Fields, is_predeclared: bool) -> Result<ShovelDestination, String> {
+fn destination(
+    fields: &mut Fields,
+    uri: &Uri,
+    is_predeclared: bool,
+) -> Result<ShovelDestination, String> {
     let (arguments, key) = (
         queue_arguments(fields, "dest", is_predeclared)?,
         fields.text("dest-exchange-key")?,
     );
+    if uri.amqp10.is_some() {
+        for key in [
+            "dest-properties",
+            "dest-application-properties",
+            "dest-message-annotations",
+        ] {
+            if !fields.table(key)?.is_empty() {
+                fields.note_ignored(key, "a shovel does not change AMQP 1.0 messages");
+            }
+        }
+        return Ok(ShovelDestination::at(&amqp10_address(
+            fields,
+            "dest-address",
+        )?));
+    }
     match (fields.name("dest-queue")?, fields.text("dest-exchange")?) {
         (Some(_), Some(exchange)) if !exchange.as_bytes().is_empty() => {
             Err("set only one of 'dest-queue' and 'dest-exchange'".to_owned())

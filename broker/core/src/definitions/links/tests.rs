@@ -232,3 +232,32 @@ fn password_of_a_key_appears_in_no_output() {
         "{output}"
     );
 }
+
+#[test]
+fn amqp10_shovel_needs_an_upgraded_cluster_and_settings_that_it_can_honour() {
+    let keys = shovel()
+        .with("src-queue", FieldValue::Void)
+        .with("src-protocol", "amqp10")
+        .with(
+            "src-uri",
+            "amqp://?hostname=vhost:shop&idle_time_out=1500&sasl=plain",
+        )
+        .with("src-address", "/queues/%61");
+    let row = ParameterRow::new(keys.clone());
+    let it = Shovel::parse(&row).expect("is valid");
+    let uri = &it.source_uris[0];
+    assert_eq!((uri.vhost(), uri.heartbeat, it.notes.len()), ("shop", 2, 0));
+    assert!(Component::Shovel.check(&row, LINKS_SINCE).is_err());
+    assert!(Component::Shovel.check(&row, LENIENT_LINKS_SINCE).is_ok());
+    for (key, value, cause) in [
+        ("src-address", "a", "/queues/NAME"),
+        ("src-delete-after", "queue-length", "no queue-length"),
+        ("src-uri", "amqp://h?sasl=other", "'sasl'"),
+        ("src-queue", "a", "not a supported key"),
+        ("dest-uri", "amqp:///shop", "circle"),
+    ] {
+        let error =
+            Shovel::parse(&ParameterRow::new(keys.clone().with(key, value))).expect_err(key);
+        assert!(error.contains(cause), "{key}: {error}");
+    }
+}

@@ -46,7 +46,7 @@ impl Upstream {
     ) -> Result<(Self, Remarks), String> {
         let mut fields = Fields::of(row.value())?;
         overrides.into_iter().for_each(|it| fields.set_all(it));
-        Self::with_uris(fields.uris("uri")?, fields)
+        Self::with_uris(fields.uris("uri", false)?, fields)
     }
 
     fn with_uris(uris: Vec<Uri>, mut fields: Fields) -> Result<(Self, Remarks), String> {

@@ -41,6 +41,25 @@ pub struct Uri {
     /// The heartbeat interval in seconds. 0 disables heartbeats.
     pub heartbeat: u16,
     pub connect_millis: u32,
+    /// `None` if this end speaks AMQP 0-9-1.
+    pub amqp10: Option<Box<Amqp10Options>>,
+}
+
+/// The options of RabbitMQ's AMQP 1.0 client.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Amqp10Options {
+    /// The host name for the `open` frame. The form `vhost:NAME` sets [`Uri::vhost`] instead.
+    pub hostname: Option<String>,
+    pub container_id: Option<String>,
+    /// By default, a URI without a user logs in anonymously.
+    pub sasl: Option<Sasl>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Sasl {
+    Skipped,
+    Anonymous,
+    Plain,
 }
 
 /// The address of another broker.
@@ -57,23 +76,27 @@ impl Uri {
     /// # Errors
     /// The part that is invalid.
     pub fn parse(text: &str) -> Result<Self, String> {
-        Self::parse_with(text, &mut Remarks::default())
+        Self::parse_with(text, false, &mut Remarks::default())
     }
 
     /// Parses a URI of a static shovel, and returns the notes on its options.
     ///
     /// # Errors
     /// The part that is invalid.
-    pub fn parse_static(text: &str) -> Result<(Self, Vec<String>), String> {
+    pub fn parse_static(text: &str, is_amqp10: bool) -> Result<(Self, Vec<String>), String> {
         let mut remarks = Remarks::default();
-        let mut uri = Self::parse_with(text, &mut remarks)?;
+        let mut uri = Self::parse_with(text, is_amqp10, &mut remarks)?;
         if let Some(tls) = uri.address.as_mut().and_then(|it| it.tls.as_mut()) {
             tls.is_static = true;
         }
         Ok((uri, remarks.notes))
     }
 
-    pub(super) fn parse_with(text: &str, remarks: &mut Remarks) -> Result<Self, String> {
+    pub(super) fn parse_with(
+        text: &str,
+        is_amqp10: bool,
+        remarks: &mut Remarks,
+    ) -> Result<Self, String> {
         let parts = UriParts::split(text.trim());
         let (scheme, path, query) = (parts.scheme, parts.vhost.unwrap_or(""), parts.query);
         let has_tls = match scheme.to_ascii_lowercase().as_str() {
@@ -101,6 +124,7 @@ impl Uri {
             user: Some(percent_decode(user)?).filter(|it| !it.is_empty()),
             password,
             vhost: Some(percent_decode(path)?).filter(|it| !it.is_empty()),
+            amqp10: is_amqp10.then(Box::default),
             ..Self::local("")
         };
         if uri.vhost().len() > usize::from(u8::MAX) {
@@ -112,7 +136,9 @@ impl Uri {
         // After an unescaped `&`, the rest of a key's password looks like an option.
         let mut is_after_password = false;
         for (name, value) in options {
-            if !uri.set_option(name, value, remarks)? {
+            if !uri.set_amqp10_option(name, value, remarks)?
+                && !uri.set_option(name, value, remarks)?
+            {
                 let is_word = |it: char| it.is_ascii_alphanumeric() || "-._".contains(it);
                 let is_plain = name.len() <= OPTION_NAME_BYTES_MAX && name.chars().all(is_word);
                 remarks.mark_recent("an unknown URI option");
@@ -137,6 +163,7 @@ impl Uri {
             is_external: false,
             heartbeat: HEARTBEAT_SECONDS,
             connect_millis: CONNECT_MILLIS,
+            amqp10: None,
         }
     }
 
@@ -177,6 +204,41 @@ impl Uri {
             _ if TEXT_OPTIONS.contains(&name) => self.set_tls_option(name, value, remarks)?,
             _ if IGNORED_OPTIONS.contains(&name) => {
                 remarks.note(format!("the URI option '{name}' has no effect"));
+            }
+            _ => return Ok(false),
+        }
+        Ok(true)
+    }
+
+    fn set_amqp10_option(
+        &mut self,
+        name: &str,
+        value: &str,
+        remarks: &mut Remarks,
+    ) -> Result<bool, String> {
+        let Some(options) = &mut self.amqp10 else {
+            return Ok(false);
+        };
+        match (name, value) {
+            ("hostname", _) => {
+                let hostname = percent_decode(value)?;
+                match hostname.strip_prefix("vhost:") {
+                    Some(vhost) if (1..=255).contains(&vhost.len()) => {
+                        self.vhost = Some(vhost.to_owned())
+                    }
+                    Some(_) => return Err(invalid(name)),
+                    None => options.hostname = Some(hostname),
+                }
+            }
+            ("container_id", _) => options.container_id = Some(percent_decode(value)?),
+            ("sasl", "none") => options.sasl = Some(Sasl::Skipped),
+            ("sasl", "anon") => options.sasl = Some(Sasl::Anonymous),
+            ("sasl", "plain") => options.sasl = Some(Sasl::Plain),
+            ("sasl", "external") => self.is_external = true,
+            ("sasl", _) => return Err(invalid(name)),
+            ("idle_time_out", _) => {
+                let millis = integer((name, value), 0..=u64::from(u16::MAX) * 1000, remarks)?;
+                self.heartbeat = millis.div_ceil(1000) as u16;
             }
             _ => return Ok(false),
         }

@@ -135,6 +135,7 @@ fn route(component: Component, row: &ParameterRow) -> String {
     let route = match component {
         Component::Shovel => Shovel::parse(row).ok().map(|shovel| {
             let source = match &shovel.source {
+                ShovelSource::Address { address, .. } => format!("address '{address}'"),
                 ShovelSource::Queue(name) => format!("queue '{name}'"),
                 ShovelSource::Exchange { name, .. } => format!("exchange '{name}'"),
             };

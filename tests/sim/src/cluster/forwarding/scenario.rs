@@ -60,6 +60,8 @@ pub(super) struct Scenario {
     pub(super) stops: u64,
     /// Crashes, pauses, partitions and broken connections.
     pub(super) faults: u64,
+    /// Whether the source and the destination speak AMQP 1.0.
+    pub(super) uses_amqp10: [bool; 2],
 }
 
 impl Scenario {
@@ -106,7 +108,19 @@ impl Scenario {
             messages: any(rng, &[30, 100, 200]),
             stops: any(rng, &[0, 1, 4]),
             faults,
+            uses_amqp10: [false; 2],
         }
+        .with_protocols(is_shovel, rng)
+    }
+
+    /// An AMQP 1.0 end declares nothing, and cannot detect a remote stream.
+    fn with_protocols(mut self, is_shovel: bool, rng: &mut Rng) -> Self {
+        let is_known_stream = self.is_stream() && self.source_site == HOME;
+        let can_receive =
+            is_known_stream || matches!(self.source, Source::Queue | Source::Stream(Some(_)));
+        let can_send = is_shovel && self.obstacle != Obstacle::Expiring;
+        self.uses_amqp10 = [can_receive, can_send].map(|it| it && rng.permille(400));
+        self
     }
 
     pub(super) fn is_stream(&self) -> bool {
@@ -140,13 +154,27 @@ impl Scenario {
             .with("reconnect-delay", 1);
         let keys = match self.source {
             Source::Exchange => keys.with("src-exchange", IN),
-            Source::Stream(Some(offset)) => {
-                let arguments = FieldTable::new().with("x-stream-offset", offset);
-                keys.with("src-queue", FROM)
-                    .with("src-consumer-args", arguments)
-            }
+            _ if self.uses_amqp10[0] => keys
+                .with("src-protocol", "amqp10")
+                .with("src-address", format!("/queues/{FROM}")),
             _ => keys.with("src-queue", FROM),
         };
+        let keys = match self.source {
+            Source::Stream(Some(offset)) => keys.with(
+                "src-consumer-args",
+                FieldTable::new().with("x-stream-offset", offset),
+            ),
+            _ => keys,
+        };
+        if self.uses_amqp10[1] {
+            let address = match self.has_exchange {
+                true => format!("/exchanges/{OUT}"),
+                false => format!("/queues/{TO}"),
+            };
+            return keys
+                .with("dest-protocol", "amqp10")
+                .with("dest-address", address);
+        }
         match self.has_exchange {
             true => keys.with("dest-exchange", OUT),
             false => keys.with("dest-queue", TO),

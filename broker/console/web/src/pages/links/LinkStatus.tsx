@@ -57,7 +57,7 @@ function End({ end }: { end: Link["source"] }) {
   if (!end) return <>{UNKNOWN}</>;
   return (
     <div class="link-names">
-      <Name>{end.queue ?? end.exchange ?? "original exchange"}</Name>
+      <Name>{end.address ?? end.queue ?? end.exchange ?? "original exchange"}</Name>
       <div class="muted small">
         <Name>{end.uri}</Name>
       </div>
