@@ -1,5 +1,6 @@
 //! Tests backups with messages: consistency under load, restores, and damaged files.
 
+mod amqp10;
 mod mqtt;
 mod restores;
 mod tampering;
@@ -24,7 +25,10 @@ use crate::links::{LIMIT, Site};
 use crate::{Context, http, system};
 
 pub(crate) const TESTS: crate::Tests = crate::Tests {
-    gate: crate::tests![backups_are_incremental_and_a_restore_is_selective_and_repeatable,],
+    gate: crate::tests![
+        backups_are_incremental_and_a_restore_is_selective_and_repeatable,
+        amqp10::bare_message_survives_delay_dead_lettering_stream_shovel_and_restore,
+    ],
     long: crate::tests![
         backup_under_load_restores_every_message_on_one_node_and_on_five,
         restored_messages_keep_their_properties_expiry_and_delay,

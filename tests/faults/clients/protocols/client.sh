@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs another project's MQTT or STOMP client into a directory, or runs it from there.
+# Installs another project's client or broker into a directory, or runs it from there.
 #
 # Usage: client.sh install CLIENT DIRECTORY
 #        client.sh run CLIENT DIRECTORY [ADDRESSES..]
@@ -20,8 +20,34 @@ unpack() {
     tar --extract --file archive/*.tar.gz --strip-components 1 --directory source
 }
 
+# Creates a key and a certificate under the names that RabbitMQ's Go client expects.
+certify() {
+    openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -days 3650 \
+        -keyout ".ci/certs/$1_key.pem" -out ".ci/certs/$1_certificate.pem" -subj "${@:2}"
+}
+
+# Compiles a Java program with the libraries of the client's Maven profile.
+compile() {
+    rm -rf libraries
+    cp "$sources/pom.xml" .
+    mvn --quiet --batch-mode -P "$client" dependency:copy-dependencies -DoutputDirectory=libraries
+    javac -cp 'libraries/*' -d . "$sources/$1.java"
+}
+
 install_client() {
     case $client in
+    amqp_go)
+        module=$(go mod download -json github.com/rabbitmq/rabbitmq-amqp-go-client@v0.4.0 | jq --raw-output .Dir)
+        mkdir -p .ci/certs pkg/run
+        jq '{users, vhosts, permissions}' "$module/.ci/ubuntu/definitions.json" >definitions.json
+        certify ca /CN=ca
+        for side in server client; do
+            certify "${side}_localhost" "/CN=localhost/O=$side" \
+                -CA .ci/certs/ca_certificate.pem -CAkey .ci/certs/ca_key.pem \
+                -addext basicConstraints=CA:FALSE -addext subjectAltName=DNS:localhost
+        done
+        go test -C "$module/pkg/rabbitmqamqp" -c -vet=off -o "$PWD/suite"
+        ;;
     paho_go)
         module=$(go mod download -json github.com/eclipse/paho.mqtt.golang@v1.5.2 | jq --raw-output .Dir)
         # The tests in the other files need no broker.
@@ -36,11 +62,22 @@ install_client() {
         cp "$sources"/{package.json,package-lock.json,browser.js,page.js} .
         npm ci --silent --no-audit --no-fund --ignore-scripts
         ;;
-    spring)
-        rm -rf libraries
-        cp "$sources/pom.xml" .
-        mvn --quiet --batch-mode dependency:copy-dependencies -DoutputDirectory=libraries
-        javac -cp 'libraries/*' -d . "$sources/Relay.java"
+    spring) compile Relay ;;
+    jms) compile Orders ;;
+    artemis) compile Artemis ;;
+    conversions | proton)
+        python3 -m venv venv
+        CFLAGS=-O0 venv/bin/pip install --quiet --disable-pip-version-check \
+            python-qpid-proton==0.40.0 pika==1.3.2 paho-mqtt==2.2.0
+        ;;
+    rhea) npm install --silent --no-audit --no-fund --ignore-scripts --prefix . rhea@3.0.4 ;;
+    rabbitmqadmin)
+        # This downloads the crate, which includes its tests.
+        cargo info --quiet rabbitmqadmin@2.35.0 >/dev/null
+        cp -r "${CARGO_HOME:-$HOME/.cargo}"/registry/src/*/rabbitmqadmin-2.35.0/. .
+        echo '[workspace]' >>Cargo.toml
+        CARGO_PROFILE_DEV_DEBUG=false cargo test --locked --no-run --test integration --target-dir target \
+            --message-format json | jq --raw-output 'select(.profile.test) | .executable' >suite
         ;;
     *) fail "unknown client: $client" ;;
     esac
@@ -48,6 +85,12 @@ install_client() {
 
 run_client() {
     case $client in
+    amqp_go)
+        # Apart from those of OAuth 2, the skipped tests use addresses that are not the broker's.
+        cd pkg/run
+        exec ../../suite -test.timeout 10m -ginkgo.no-color -ginkgo.skip OAuth2 \
+            -ginkgo.skip 'Environment strategy|one correct uri|wrong (Port|Host|uris)|TLS connection should fail'
+        ;;
     paho_go)
         # Test_OverLengthTopic needs a topic of 65,535 bytes. Warren's limit is 255.
         # The others test the client's retries with addresses that are not the broker's.
@@ -59,6 +102,16 @@ run_client() {
     paho_python | stomp_python) PYTHONPATH=source:source/src exec python3 "$sources/suites.py" "$client" ;;
     browser) CHROMIUM=$(command -v "${CHROMIUM:-chromium}") exec node browser.js "$@" ;;
     spring) exec java -cp 'libraries/*:.' Relay "$@" ;;
+    jms) exec java -cp 'libraries/*:.' Orders "$@" ;;
+    artemis) exec java -cp 'libraries/*:.' Artemis "$@" ;;
+    conversions) exec venv/bin/python -B "$sources/conversions.py" "$@" ;;
+    proton) exec venv/bin/python "$sources/orders.py" "$@" ;;
+    rhea) NODE_PATH=node_modules exec node "$sources/orders.cjs" "$@" ;;
+    rabbitmqadmin)
+        # The user's own configuration must not redirect the client.
+        env --ignore-environment HOME="$PWD" "$(cat suite)" --test-threads 1 shovel | tee output
+        grep --quiet 'amqp10.* ok$' output
+        ;;
     *) fail "unknown client: $client" ;;
     esac
 }

@@ -2,9 +2,9 @@
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>warren</groupId>
-  <artifactId>faults-spring</artifactId>
+  <artifactId>faults-protocols</artifactId>
   <version>0</version>
-  <description>Lists the libraries of Relay.java, which is compiled with javac.</description>
+  <description>Each profile lists the libraries of one program, which is compiled with javac.</description>
   <build>
     <plugins>
       <plugin>
@@ -14,21 +14,51 @@
       </plugin>
     </plugins>
   </build>
-  <dependencies>
-    <dependency>
-      <groupId>org.springframework</groupId>
-      <artifactId>spring-messaging</artifactId>
-      <version>6.2.1</version>
-    </dependency>
-    <dependency>
-      <groupId>org.springframework</groupId>
-      <artifactId>spring-context</artifactId>
-      <version>6.2.1</version>
-    </dependency>
-    <dependency>
-      <groupId>io.projectreactor.netty</groupId>
-      <artifactId>reactor-netty-core</artifactId>
-      <version>1.2.1</version>
-    </dependency>
-  </dependencies>
+  <profiles>
+    <profile>
+      <id>spring</id>
+      <dependencies>
+        <dependency>
+          <groupId>org.springframework</groupId>
+          <artifactId>spring-messaging</artifactId>
+          <version>6.2.1</version>
+        </dependency>
+        <dependency>
+          <groupId>org.springframework</groupId>
+          <artifactId>spring-context</artifactId>
+          <version>6.2.1</version>
+        </dependency>
+        <dependency>
+          <groupId>io.projectreactor.netty</groupId>
+          <artifactId>reactor-netty-core</artifactId>
+          <version>1.2.1</version>
+        </dependency>
+      </dependencies>
+    </profile>
+    <profile>
+      <id>jms</id>
+      <dependencies>
+        <dependency>
+          <groupId>org.apache.qpid</groupId>
+          <artifactId>qpid-jms-client</artifactId>
+          <version>2.6.1</version>
+        </dependency>
+      </dependencies>
+    </profile>
+    <profile>
+      <id>artemis</id>
+      <dependencies>
+        <dependency>
+          <groupId>org.apache.artemis</groupId>
+          <artifactId>artemis-server</artifactId>
+          <version>2.57.0</version>
+        </dependency>
+        <dependency>
+          <groupId>org.apache.artemis</groupId>
+          <artifactId>artemis-amqp-protocol</artifactId>
+          <version>2.57.0</version>
+        </dependency>
+      </dependencies>
+    </profile>
+  </profiles>
 </project>

@@ -41,9 +41,9 @@ pub(super) const FEATURES: &[(&str, Feature)] = crate::tests![
 ];
 
 /// The source and the destination of a link.
-const DIRECTIONS: [(Site, Site); 3] = [(Home, Remote), (Remote, Home), (Home, Home)];
+pub(super) const DIRECTIONS: [(Site, Site); 3] = [(Home, Remote), (Remote, Home), (Home, Home)];
 
-fn small_queue() -> Value {
+pub(super) fn small_queue() -> Value {
     json!({ "max-length": 10, "overflow": "reject-publish" })
 }
 

@@ -8,6 +8,7 @@
 
 mod accounts;
 mod amqp;
+mod amqp10;
 mod bounds;
 mod clients;
 mod cluster;

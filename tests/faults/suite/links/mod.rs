@@ -1,5 +1,6 @@
 //! Tests shovels and federation between real processes.
 
+pub(crate) mod amqp10;
 pub(crate) mod federation;
 mod guarantees;
 mod memory;
@@ -41,7 +42,10 @@ pub(crate) const TESTS: crate::Tests = crate::Tests {
         guarantees::federated_auto_delete_queue_keeps_its_upstream_without_demand,
         memory::shovels_publish_what_they_hold_during_a_memory_alarm_and_then_continue,
     ],
-    external: crate::tests![rabbitmq::links_work_in_both_directions_with_rabbitmq],
+    external: crate::tests![
+        rabbitmq::links_work_in_both_directions_with_rabbitmq,
+        amqp10::shovels_speak_amqp10_with_rabbitmq,
+    ],
 };
 
 pub(crate) const LIMIT: Duration = Duration::from_secs(60);
@@ -165,7 +169,7 @@ impl<'a> Site<'a> {
             .map(drop)
     }
 
-    fn bind(&self, exchange: &str, queue: &str, key: &str) -> Result<()> {
+    pub(crate) fn bind(&self, exchange: &str, queue: &str, key: &str) -> Result<()> {
         self.declare(queue)?;
         let (options, none) = (Default::default(), FieldTable::default());
         let channel = &self.client.channel;

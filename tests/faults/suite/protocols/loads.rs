@@ -1,4 +1,4 @@
-//! Runs the MQTT and STOMP loads of `warren perf`, which check every message.
+//! Runs the AMQP 1.0, MQTT and STOMP loads of `warren perf`, which check every message.
 
 use std::time::Duration;
 
@@ -15,7 +15,13 @@ const LOAD_LIMIT: Duration = Duration::from_secs(180);
 const MESSAGES: u64 = 200;
 
 /// The scheme, the load and its flags.
-const MESSAGE_LOADS: [(&str, &str, &str); 6] = [
+const MESSAGE_LOADS: [(&str, &str, &str); 8] = [
+    ("amqp10", "fanout", "--queues 2 --size 100000"),
+    (
+        "amqp10",
+        "backlog",
+        "--durable --confirm 50 --ack multiple:7 --prefetch 50",
+    ),
     ("mqtt", "fanout", "--queues 2"),
     ("mqtt", "throughput", "--confirm 50 --consumers 2"),
     ("mqtt+ws", "backlog", "--durable --confirm 50 --qos 2"),
@@ -23,7 +29,8 @@ const MESSAGE_LOADS: [(&str, &str, &str); 6] = [
     ("stomp", "throughput", "--ack multiple:7 --prefetch 50"),
     ("stomp+ws", "backlog", "--durable --confirm 50 --ack each"),
 ];
-const OBJECT_LOADS: [(&str, &str, &str); 4] = [
+const OBJECT_LOADS: [(&str, &str, &str); 5] = [
+    ("amqp10", "connections", "--connections 5"),
     ("mqtt", "sessions", "--sessions 10"),
     ("mqtt", "retained", "--topics 200 --patience 60"),
     ("mqtt+ws", "connections", "--connections 5"),
@@ -33,7 +40,7 @@ const OBJECT_LOADS: [(&str, &str, &str); 4] = [
 fn uri(node: &Node, scheme: &str) -> Result<String> {
     let listener = match scheme.strip_suffix("+ws") {
         Some(protocol) => format!("web_{protocol}"),
-        None => scheme.to_owned(),
+        None => scheme.trim_end_matches("10").to_owned(),
     };
     Ok(format!("{scheme}://{}", address(node, &listener)?))
 }

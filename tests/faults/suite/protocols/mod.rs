@@ -1,5 +1,6 @@
-//! Tests of MQTT and STOMP with real nodes. The ledger test also uses the clients in this module.
+//! Tests of AMQP 1.0, MQTT and STOMP with real nodes. Other tests also use their clients.
 
+pub(crate) mod amqp10;
 mod external;
 mod failover;
 mod loads;
@@ -27,11 +28,18 @@ pub(crate) const TESTS: crate::Tests = crate::Tests {
         loads::protocols_lose_nothing_under_load_when_a_node_is_killed,
     ],
     external: crate::tests![
+        external::protocol_client_amqp_go,
         external::protocol_client_paho_go,
         external::protocol_client_paho_python,
         external::protocol_client_stomp_python,
         external::protocol_client_browser,
         external::protocol_client_spring,
+        external::protocol_client_conversions,
+        external::protocol_client_proton,
+        external::protocol_client_rhea,
+        external::protocol_client_jms,
+        external::protocol_client_artemis,
+        external::protocol_client_rabbitmqadmin,
     ],
 };
 
@@ -63,12 +71,13 @@ fn start_trio(context: &Context) -> Result<Trio> {
     Ok(trio)
 }
 
-/// Checks that an upgraded node accepts both protocols only after all nodes are upgraded.
+/// Checks that an upgraded node accepts these protocols only after all nodes are upgraded.
 pub(crate) fn check_during_upgrade(node: &Node, are_all_upgraded: bool) -> Result<()> {
     let login = mqtt::Login::persistent("upgrade");
     let mqtt = mqtt::Client::connect(&address(node, "mqtt")?, &login).map(drop);
     let stomp = stomp::Client::connect(&address(node, "stomp")?).map(drop);
-    for (name, result) in [("MQTT", mqtt), ("STOMP", stomp)] {
+    let amqp10 = amqp10::Client::sender(&node.address("amqp"), "/exchanges/amq.direct").map(drop);
+    for (name, result) in [("AMQP 1.0", amqp10), ("MQTT", mqtt), ("STOMP", stomp)] {
         match result {
             result if are_all_upgraded => result.context(name)?,
             Ok(()) => bail!("{name} was accepted before all nodes were upgraded"),

@@ -1,4 +1,4 @@
-//! The blocking socket of the MQTT and STOMP test clients.
+//! The blocking socket of the test clients.
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::TcpStream;

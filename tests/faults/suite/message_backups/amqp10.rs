@@ -1,0 +1,73 @@
+//! Tests that an AMQP 1.0 message keeps its bytes on every path through the broker.
+
+use anyhow::{Context as _, Result};
+use serde_json::json;
+use tokio::runtime::Runtime;
+
+use super::{back_up, node};
+use crate::Context;
+use crate::admin::done;
+use crate::folder::Folder;
+use crate::links::{Site, amqp10};
+use crate::protocols::amqp10::Client;
+
+const MESSAGES: u32 = 6;
+const DELAY_OF_100_MS: &[u8] = b"\x00\x53\x72\xc1\x0c\x02\xa3\x07x-delay\x54\x64";
+
+pub(crate) fn bare_message_survives_delay_dead_lettering_stream_shovel_and_restore(
+    context: &Context,
+    runtime: &Runtime,
+) -> Result<()> {
+    let backups = Folder::new("amqp10-backups")?;
+    let source = node(context, "amqp10-source", &backups)?;
+    let running = source.start()?;
+    let site = Site::of(runtime, &source, "%2F")?;
+    let arguments = json!({ "x-delayed-type": "fanout" });
+    site.put(
+        "exchanges",
+        "later",
+        &json!({ "type": "x-delayed-message", "arguments": arguments }),
+    )?;
+    site.declare("copies")?;
+    site.bind("later", "expiring", "")?;
+    let arguments = json!({ "x-queue-type": "stream" });
+    site.put(
+        "queues",
+        "log",
+        &json!({ "durable": true, "arguments": arguments }),
+    )?;
+    let expiry = json!({
+        "message-ttl": 0, "dead-letter-exchange": "", "dead-letter-routing-key": "log",
+    });
+    site.put(
+        "policies",
+        "expiry",
+        &json!({ "pattern": "^expiring$", "definition": expiry }),
+    )?;
+    site.define(
+        "shovel",
+        "copy",
+        amqp10::shovel(["amqp://"; 2], ["/queues/log", "/queues/copies"]),
+    )?;
+    site.await_link("copy", "running", "")?;
+    Client::sender(&source.address("amqp"), "/exchanges/later")?
+        .publish(DELAY_OF_100_MS, MESSAGES)?;
+    site.await_position("copy", MESSAGES.into())?;
+    let (name, _) = back_up(&source)?;
+    running.stop()?;
+
+    let target = node(context, "amqp10-target", &backups)?;
+    let (running, address) = (target.start()?, target.address("amqp"));
+    done(&target, &["backup", "restore", &name])?;
+    Client::receiver(&address, "/queues/copies", 10, &[])?
+        .expect(0..MESSAGES)
+        .context("the queue")?;
+    let filters = [
+        ("rabbitmq:stream-offset-spec", "first"),
+        ("amqp:sql-filter", "number % 2 = 0 AND p.subject = 's'"),
+    ];
+    Client::receiver(&address, "/queues/log", 10, &filters)?
+        .expect((0..MESSAGES).step_by(2))
+        .context("the stream")?;
+    running.stop()
+}
