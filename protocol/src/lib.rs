@@ -12,6 +12,7 @@
 //! [`ContentHeader::parse`] for header frames. To encode, use [`Method::encode_frame`], the
 //! encoders in [`hot`], [`content::encode`] or [`content::body_frames`].
 
+pub mod amqp10;
 pub mod client;
 pub mod content;
 pub mod error;
