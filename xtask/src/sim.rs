@@ -1,9 +1,9 @@
 //! `cargo xtask sim`: builds and runs the simulator. `--break NAME` disables one safety mechanism
 //! and expects the simulator to detect that.
 //!
-//! The simulator accepts `--seeds N`, `--seed S`, `--cluster`, `--overload`, `--links`, `--mqtt`
-//! and `--break NAME`. It exits with 0 if every invariant held. Otherwise it prints the seed and
-//! exits with 1.
+//! The simulator accepts `--seeds N`, `--seed S`, `--cluster`, `--overload`, `--links`, `--mqtt`,
+//! `--amqp10` and `--break NAME`. It exits with 0 if every invariant held. Otherwise it prints the
+//! seed and exits with 1.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
@@ -26,6 +26,7 @@ pub(crate) enum Mode {
     Overload,
     Links,
     Mqtt,
+    Amqp10,
 }
 
 /// The safety mechanisms that can be disabled, each with the kind of run that detects this. Tidy
@@ -73,10 +74,16 @@ pub(crate) const BREAKS: &[(&str, Mode)] = &[
     ("link_repeats_window", Mode::Links),
     ("link_ignores_order", Mode::Links),
     ("link_closes_without_nack", Mode::Links),
+    ("link_closes_without_release", Mode::Links),
+    ("link_accepts_any_outcome", Mode::Links),
     ("link_forgets_position", Mode::Links),
     ("link_trusts_any_stream", Mode::Links),
     ("link_skips_lock", Mode::Links),
     ("link_deletes_shared_queue", Mode::Links),
+    ("amqp10_credit_exceeded", Mode::Amqp10),
+    ("amqp10_drain_answered_early", Mode::Amqp10),
+    ("amqp10_drain_not_resent", Mode::Amqp10),
+    ("amqp10_recalled_credit_kept", Mode::Amqp10),
     ("mqtt_two_owners", Mode::Mqtt),
     ("mqtt_takeover_drops_will", Mode::Mqtt),
     ("mqtt_lost_node_keeps_will", Mode::Mqtt),
@@ -116,6 +123,9 @@ pub(crate) struct Options {
     /// Simulate MQTT clients of a cluster
     #[arg(long)]
     mqtt: bool,
+    /// Simulate the link credit and drains of AMQP 1.0 clients
+    #[arg(long)]
+    amqp10: bool,
     /// Disable this safety mechanism, or each in turn with `all`, and expect a violation
     #[arg(long = "break", value_name = "NAME")]
     #[arg(value_parser = break_names(), hide_possible_values = true)]
@@ -171,6 +181,8 @@ impl Options {
             args.push("--overload".to_owned());
         } else if self.links || mode == Mode::Links {
             args.push("--links".to_owned());
+        } else if self.amqp10 || mode == Mode::Amqp10 {
+            args.push("--amqp10".to_owned());
         } else if self.mqtt || mode == Mode::Mqtt {
             args.push("--mqtt".to_owned());
         } else if self.cluster || mode == Mode::Cluster {

@@ -863,6 +863,9 @@ pub struct LinkEnd {
     pub exchange: ::core::option::Option<::prost::alloc::string::String>,
     #[prost(string, optional, tag = "4")]
     pub routing_key: ::core::option::Option<::prost::alloc::string::String>,
+    /// Set only if this end speaks AMQP 1.0.
+    #[prost(string, optional, tag = "5")]
+    pub address: ::core::option::Option<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListLinksRequest {

@@ -7,6 +7,7 @@
 //! publish is confirmed and how a new leader takes over. Comments such as "(rule 7)" cite the
 //! safety rules in `docs/internals/safety.md`. The glossary is in `docs/architecture.md`.
 
+pub mod amqp10;
 pub mod auth;
 pub mod client;
 pub mod definitions;

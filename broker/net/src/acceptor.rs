@@ -10,13 +10,14 @@ use std::time::Duration;
 
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout, timeout_at};
+use warren_broker_core::amqp10::Amqp10Session;
 use warren_broker_core::client::{Client, ClientSession, SessionOptions};
 use warren_broker_core::endpoint::Peer;
 use warren_broker_core::mqtt::{MqttOptions, MqttSession, MqttTransport};
 use warren_broker_core::protocol::Protocol;
 use warren_broker_core::session::AmqpSession;
 use warren_broker_core::stomp::{StompOptions, StompSession};
-use warren_config::protocols::OptionalProtocol::{self, Mqtt, Stomp, WebMqtt, WebStomp};
+use warren_config::protocols::OptionalProtocol::{self, Mqtt, Stomp, WebAmqp, WebMqtt, WebStomp};
 use warren_protocol::websocket::Framing;
 use warren_runtime::broker::Broker;
 use warren_runtime::connection_limit::ConnectionPermit;
@@ -28,6 +29,7 @@ use crate::proxy;
 use crate::socket::{Socket, note_failure};
 use crate::upgrade::{Upgrader, WebClient};
 
+const AMQP_SUBPROTOCOLS: &[&str] = &["amqp", "AMQPWSB10"];
 const MQTT_SUBPROTOCOLS: &[&str] = &["mqtt", "mqttv3.1"];
 const STOMP_SUBPROTOCOLS: &[&str] = &["v12.stomp", "v11.stomp", "v10.stomp", "stomp"];
 
@@ -43,6 +45,7 @@ pub(crate) struct Acceptor {
 
 enum SessionKind {
     Amqp,
+    Amqp10,
     Mqtt(Arc<MqttOptions>),
     Stomp(Arc<StompOptions>),
 }
@@ -75,6 +78,7 @@ impl Acceptor {
         let config = broker.config();
         let mut options = SessionOptions::clone(broker.session_options());
         let (kind, subprotocols, framing) = match protocol {
+            WebAmqp => (SessionKind::Amqp10, AMQP_SUBPROTOCOLS, Framing::Stream),
             Mqtt | WebMqtt => {
                 options.handshake_timeout_ms = config.mqtt.login_timeout;
                 if let Some(login) = config.mqtt.default_login.login() {
@@ -95,7 +99,7 @@ impl Acceptor {
             broker: Arc::clone(broker),
             expects_proxy_header: listener.proxy_protocol,
             tls,
-            upgrader: matches!(protocol, WebMqtt | WebStomp)
+            upgrader: matches!(protocol, WebAmqp | WebMqtt | WebStomp)
                 .then(|| Upgrader::new(config, &listener.websocket, subprotocols, framing)),
             options: Arc::new(options),
             kind,
@@ -169,9 +173,10 @@ impl Acceptor {
         match &self.kind {
             SessionKind::Amqp => {
                 self.start(new, Protocol::Amqp091, user, |it| {
-                    AmqpSession::new(it, None)
+                    AmqpSession::new(it, Some(Amqp10Session::boxed))
                 });
             }
+            SessionKind::Amqp10 => self.start(new, Protocol::Amqp10, user, Amqp10Session::new),
             SessionKind::Mqtt(options) => match self.mqtt_transport(&new.socket, user.clone()) {
                 Ok(transport) => self.start(new, Protocol::Mqtt, user, |client| {
                     MqttSession::new(client, Arc::clone(options)).with_transport(transport)

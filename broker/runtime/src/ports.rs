@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::tls::Tls;
 use warren_config::Config;
-use warren_config::protocols::OptionalProtocol::{self, Mqtt, Stomp, WebMqtt, WebStomp};
+use warren_config::protocols::OptionalProtocol::{self, Mqtt, Stomp, WebAmqp, WebMqtt, WebStomp};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Service {
@@ -118,6 +118,12 @@ impl Port {
             }
             (Service::Optional(WebStomp), true) => {
                 ("web_stomp_tls", "https/web-stomp", "web_stomp.ssl.port")
+            }
+            (Service::Optional(WebAmqp), false) => {
+                ("web_amqp", "http/web-amqp", "web_amqp.tcp.port")
+            }
+            (Service::Optional(WebAmqp), true) => {
+                ("web_amqp_tls", "https/web-amqp", "web_amqp.ssl.port")
             }
             (Service::Http, false) => ("http", "http", "--http-addr"),
             (Service::Http, true) => ("https", "https", "management.ssl.port"),

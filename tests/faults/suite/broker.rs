@@ -29,12 +29,13 @@ pub(crate) const OWN_VARIABLES: [&str; 10] = [
 ];
 
 /// Enables MQTT and STOMP, on ports that the system chooses.
-const PROTOCOL_SETTINGS: [(&str, &str); 5] = [
+const PROTOCOL_SETTINGS: [(&str, &str); 6] = [
     ("WARREN_PROTOCOLS", "all"),
     ("WARREN_MQTT_LISTENERS_TCP_DEFAULT", "127.0.0.1:0"),
     ("WARREN_STOMP_LISTENERS_TCP_DEFAULT", "127.0.0.1:0"),
     ("WARREN_WEB_MQTT_TCP_LISTENER", "127.0.0.1:0"),
     ("WARREN_WEB_STOMP_TCP_LISTENER", "127.0.0.1:0"),
+    ("WARREN_WEB_AMQP_TCP_LISTENER", "127.0.0.1:0"),
 ];
 
 /// A node's settings, data and ports, whether or not its process is running.

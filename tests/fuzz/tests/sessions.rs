@@ -8,6 +8,7 @@ use bytes::BytesMut;
 use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
+use warren_broker_core::amqp10::Amqp10Session;
 use warren_broker_core::client::SessionOptions;
 use warren_broker_core::endpoint::EndpointOptions;
 use warren_broker_core::ids::SessionId;
@@ -24,6 +25,7 @@ use warren_protocol::{FrameKind, Method, frame, limits};
 use warren_sim::node::{Node, Options, Phase};
 use warren_sim::trace::Trace;
 
+mod amqp10_frames;
 mod methods;
 mod mqtt_packets;
 mod stomp_frames;
@@ -96,6 +98,14 @@ impl World {
             let open = |client| Box::new(StompSession::new(client, Arc::default())) as _;
             self.node
                 .open_client(self.now, self.connected, self.protocol, open)
+        } else if self.protocol == Protocol::Amqp10 {
+            amqp10_frames::handshake(&mut out);
+            self.node.open_client(
+                self.now,
+                self.connected,
+                self.protocol,
+                Amqp10Session::boxed,
+            )
         } else if self.protocol == Protocol::Mqtt {
             let open = |client| Box::new(MqttSession::new(client, Arc::default())) as _;
             let id = self
@@ -122,6 +132,10 @@ impl World {
         }
         if self.protocol == Protocol::Stomp {
             stomp_frames::answer(heard, &mut answers);
+            return self.node.receive(*id, &answers);
+        }
+        if self.protocol == Protocol::Amqp10 {
+            amqp10_frames::answer(heard, &mut answers);
             return self.node.receive(*id, &answers);
         }
         while let Some((frame, used)) =
@@ -195,6 +209,7 @@ impl World {
         let version = mqtt_version(*id);
         let any = |choices: &mut Choices<'_>, out: &mut BytesMut| match protocol {
             Protocol::Mqtt => mqtt_packets::any(version, choices, out),
+            Protocol::Amqp10 => amqp10_frames::any(choices, out),
             Protocol::Stomp => stomp_frames::any(choices, out),
             _ => methods::any(choices, out),
         };
@@ -301,6 +316,21 @@ fn sessions() {
     bolero::check!()
         .with_generator(bytes_up_to(4000))
         .for_each(|bytes: &Vec<u8>| run(Protocol::Amqp091, bytes));
+}
+
+#[test]
+fn amqp10_sessions() {
+    bolero::check!()
+        .with_generator(bytes_up_to(4000))
+        .for_each(|bytes: &Vec<u8>| run(Protocol::Amqp10, bytes));
+}
+
+/// Decodes valid frames in which some bytes are replaced.
+#[test]
+fn amqp10_decoder() {
+    bolero::check!()
+        .with_generator(bytes_up_to(200))
+        .for_each(|bytes: &Vec<u8>| amqp10_frames::decode_mutated(&mut Choices(bytes)));
 }
 
 #[test]

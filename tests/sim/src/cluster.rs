@@ -28,6 +28,7 @@ use crate::report::{Report, RunStats};
 use crate::rng::Rng;
 use crate::trace::Trace;
 
+mod amqp10;
 mod backlog;
 mod backup;
 mod bandwidth;
@@ -52,6 +53,7 @@ mod staged;
 mod streams;
 mod watch;
 
+pub use amqp10::run_amqp10;
 use clients::ClientSlot;
 pub use forwarding::run_links;
 use host::{Host, wall};

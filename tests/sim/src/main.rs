@@ -14,12 +14,13 @@ const CLUSTER_STEPS: u64 = 8_000;
 const PRINTED_MAX: usize = 10;
 
 const USAGE: &str = "\
-warren-sim [--cluster | --streams | --overload | --links | --mqtt] [--seed S | --seeds N]
-           [--start S] [--steps K] [--first] [--trace] [--break NAME]
+warren-sim [--cluster | --streams | --overload | --links | --mqtt | --amqp10]
+           [--seed S | --seeds N] [--start S] [--steps K] [--first] [--trace] [--break NAME]
 
   --cluster   whole clusters instead of one node
   --streams   whole clusters whose clients also use streams
   --overload  bursts of broadcasts in clusters with slow nodes and links; ignores --steps
+  --amqp10    link credit and drains of AMQP 1.0 clients; ignores --steps
   --links     shovels and federation links between two clusters; ignores --steps
   --mqtt      MQTT clients of a cluster; ignores --steps
   --seed S    run this seed
@@ -39,6 +40,7 @@ struct Arguments {
     overload: bool,
     links: bool,
     mqtt: bool,
+    amqp10: bool,
     steps: u64,
     first_only: bool,
     trace: bool,
@@ -54,6 +56,7 @@ impl Arguments {
             overload: false,
             links: false,
             mqtt: false,
+            amqp10: false,
             steps: 0,
             first_only: false,
             trace: false,
@@ -86,6 +89,7 @@ impl Arguments {
                 "--overload" => arguments.overload = true,
                 "--links" => arguments.links = true,
                 "--mqtt" => arguments.mqtt = true,
+                "--amqp10" => arguments.amqp10 = true,
                 "--first" => arguments.first_only = true,
                 "--trace" => arguments.trace = true,
                 _ => return Err(format!("{word}: unknown")),
@@ -112,6 +116,7 @@ impl Arguments {
             (self.overload, "--overload"),
             (self.links, "--links"),
             (self.mqtt, "--mqtt"),
+            (self.amqp10, "--amqp10"),
         ];
         if let Some((_, mode)) = scenarios.iter().find(|it| it.0) {
             return format!("cargo xtask sim{broken} {mode} --seed {seed} -- --trace");
@@ -158,6 +163,8 @@ fn run_one(seed: u64, arguments: Arguments, trace: Trace) -> Result<Report, Stri
         |seed, _, trace| cluster::run_overload(seed, trace)
     } else if arguments.links {
         |seed, _, trace| cluster::run_links(seed, trace)
+    } else if arguments.amqp10 {
+        |seed, _, trace| cluster::run_amqp10(seed, trace)
     } else if arguments.mqtt {
         |seed, _, trace| cluster::run_mqtt(seed, trace)
     } else if arguments.streams {

@@ -17,6 +17,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::{Buf, BytesMut};
+use warren_broker_core::amqp10::Amqp10Session;
 use warren_broker_core::client::{Client, ClientSession, SessionOptions};
 use warren_broker_core::dispatch::policy_updates::PolicyUpdates;
 use warren_broker_core::dispatch::reply_address::ReplyAddress;
@@ -411,10 +412,10 @@ impl Node {
         self.inputs.push_back(Input::Stop);
     }
 
-    /// Creates the session for a new AMQP 0-9-1 connection.
+    /// Creates the session for a new connection to the AMQP port.
     pub fn open_session(&mut self, now: Instant, seed: u64) -> SessionId {
         self.open_client(now, seed, Protocol::Amqp091, |client| {
-            Box::new(AmqpSession::new(client, None))
+            Box::new(AmqpSession::new(client, Some(Amqp10Session::boxed)))
         })
     }
 

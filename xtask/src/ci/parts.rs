@@ -60,6 +60,12 @@ const MODES: &[Mode] = &[
         gate_seeds: 10,
         seeds_per_part: 500,
     },
+    Mode {
+        name: "amqp10",
+        flag: Some("--amqp10"),
+        gate_seeds: 5,
+        seeds_per_part: 1_000,
+    },
 ];
 const LONG_SEEDS: u64 = 1_000;
 

@@ -182,6 +182,12 @@ pub(super) fn findings(facts: &Facts) -> Vec<Finding> {
 fn describe_clients(facts: &Facts, protocol: &str, count: usize) -> (bool, String) {
     let text = format!("{count} connections use {protocol}");
     match OptionalProtocol::of_connection(protocol) {
+        None if protocol.starts_with("AMQP 1") => (
+            false,
+            format!(
+                "{text}, which this cluster serves; moved messages are converted to AMQP 0-9-1"
+            ),
+        ),
         None => (true, format!("{text}, which Warren does not support")),
         Some(it) if !facts.served.contains(&it) => {
             let name = it.name();
@@ -380,7 +386,7 @@ mod tests {
         };
         let is_obstacle = |protocol| describe_clients(&facts, protocol, 1).0;
         let protocols = ["Web MQTT 5-0", "MQTT 5-0", "Web STOMP 1.2", "AMQP 1-0"];
-        assert_eq!(protocols.map(is_obstacle), [false, true, true, true]);
+        assert_eq!(protocols.map(is_obstacle), [false, true, true, false]);
     }
 
     #[test]

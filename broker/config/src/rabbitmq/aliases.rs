@@ -75,7 +75,10 @@ pub(super) fn rename(settings: &mut Vec<Setting>) {
         match (key.as_str(), value.as_str()) {
             ("consumer_timeout", "undefined" | "false" | "infinity") => "0".clone_into(value),
             ("mqtt.subscription_ttl", "undefined") => "infinity".clone_into(value),
-            ("web_mqtt.allow_origins" | "web_stomp.allow_origins", "none") => value.clear(),
+            (
+                "web_mqtt.allow_origins" | "web_stomp.allow_origins" | "web_amqp.allow_origins",
+                "none",
+            ) => value.clear(),
             ("channel_max", "0") => "65535".clone_into(value),
             ("frame_max", "0") => *value = i32::MAX.to_string(),
             ("channel_max_per_node", "0") => "infinity".clone_into(value),

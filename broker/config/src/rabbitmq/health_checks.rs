@@ -5,6 +5,8 @@ pub fn protocol(name: &str) -> String {
     let name = name.to_ascii_lowercase();
     let known = match name.as_str() {
         "amqp091" | "amqp0.9.1" | "amqp0-9-1" | "amqp0_9_1" => "amqp",
+        "amqp10" | "amqp1.0" | "amqp1_0" => "amqp",
+        "web-amqp" | "web_amqp" | "webamqp" => "http/web-amqp",
         "amqps" | "amqp091/ssl" | "amqp091+tls" => "amqp/ssl",
         "mqtt3.1" | "mqtt3.1.1" | "mqtt31" | "mqtt311" | "mqtt5" => "mqtt",
         "mqtts" | "mqtt+tls" | "mqtt+ssl" => "mqtt/ssl",

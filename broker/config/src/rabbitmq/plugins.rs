@@ -13,7 +13,8 @@ const ROUTING_NODE: &str = "rabbitmq_routing_node_stamp";
 pub const INTERCEPTORS: [&str; 2] = [TIMESTAMP, ROUTING_NODE];
 
 /// The plugins whose features Warren has, in whole or in part.
-pub const BUILT_IN: [&str; 22] = [
+pub const BUILT_IN: [&str; 23] = [
+    "rabbitmq_amqp1_0",
     "rabbitmq_auth_mechanism_ssl",
     "rabbitmq_consistent_hash_exchange",
     "rabbitmq_delayed_message_exchange",

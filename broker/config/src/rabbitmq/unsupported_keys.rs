@@ -92,8 +92,12 @@ pub(super) const TABLE: &[(Verdict, &str)] = &[
         "prevent_startup_if_node_was_reset",
     ),
     (
-        Verdict::Inactive("Warren supports neither AMQP 1.0 nor the stream protocol"),
-        "stream osiris amqp1_0 session_max link_max",
+        Verdict::Inactive("Warren does not support the stream protocol"),
+        "stream osiris",
+    ),
+    (
+        Verdict::Inactive("AMQP 1.0 is built in, and has the settings of RabbitMQ 4"),
+        "amqp1_0",
     ),
     (
         Verdict::Ignored("Warren always replicates MQTT state, and limits it by quotas"),
@@ -140,6 +144,7 @@ pub(super) const TABLE: &[(Verdict, &str)] = &[
          dead_letter_worker default_worker_pool_size definitions. delegate_count \
          deprecated_features disk_monitor distribution erlang. fhc_ forced_feature_flags \
          halt_on_upgrade hipe_ initial_frame_max kernel khepri lazy_queue memory_monitor \
+         max_incoming_window max_link_credit max_queue_credit \
          message_store metadata_store mirroring mnesia msg_store net_ticktime node_tags \
          num_acceptors num_ssl_acceptors num_tcp_acceptors os_mon. permit_deprecated product \
          queue_explicit_gc queue_index quorum_ ra. \
@@ -154,11 +159,12 @@ const RESOURCES: &str = "ip ifaddr interface device netns host port fd url pass 
                          dir path file certfile cacertfile keyfile";
 
 /// The prefixes of the TLS keys of HTTP listeners.
-pub(super) const HTTP_TLS: [&str; 4] = [
+pub(super) const HTTP_TLS: [&str; 5] = [
     "management.ssl",
     "prometheus.ssl",
     "web_mqtt.ssl",
     "web_stomp.ssl",
+    "web_amqp.ssl",
 ];
 
 /// Keys below [`HTTP_TLS`] that tune HTTP, not TLS.

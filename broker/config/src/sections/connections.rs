@@ -12,6 +12,8 @@ pub struct Connections {
     pub heartbeat_secs: u16,
     pub frame_max: u32,
     pub channel_max: u16,
+    pub session_max: u16,
+    pub link_max: u16,
     /// In milliseconds.
     pub handshake_timeout: u64,
 }
@@ -78,6 +80,14 @@ pub(super) const SECTION: Section = Section {
             .default("2047")
             .about("The maximum number of channels per connection.")
             .sets(|c, v| put(integer(v, 1, 65_535), &mut c.connections.channel_max)),
+        key("session_max_per_connection")
+            .default("64")
+            .about("The maximum number of sessions per AMQP 1.0 connection.")
+            .sets(|c, v| put(integer(v, 1, 65_535), &mut c.connections.session_max)),
+        key("link_max_per_session")
+            .default("256")
+            .about("The maximum number of links per AMQP 1.0 session.")
+            .sets(|c, v| put(integer(v, 1, 65_535), &mut c.connections.link_max)),
         key("consumer_max_per_channel")
             .default("infinity")
             .about("The maximum number of consumers per channel.")

@@ -1,4 +1,4 @@
-//! The keys that enable MQTT and STOMP, and those of their listeners.
+//! The keys that enable MQTT, STOMP and WebSockets, and those of their listeners.
 //!
 //! Invariant: only `warren.protocols` or a plugin opens these ports. An address does not, because
 //! RabbitMQ's files often configure plugins that are disabled.
@@ -24,10 +24,18 @@ pub enum OptionalProtocol {
     Stomp,
     WebMqtt,
     WebStomp,
+    /// AMQP 1.0 over WebSockets.
+    WebAmqp,
 }
 
 impl OptionalProtocol {
-    pub const ALL: [Self; 4] = [Self::Mqtt, Self::Stomp, Self::WebMqtt, Self::WebStomp];
+    pub const ALL: [Self; 5] = [
+        Self::Mqtt,
+        Self::Stomp,
+        Self::WebMqtt,
+        Self::WebStomp,
+        Self::WebAmqp,
+    ];
 
     /// The name in `--protocols`.
     pub fn name(self) -> &'static str {
@@ -36,6 +44,7 @@ impl OptionalProtocol {
             Self::Stomp => "stomp",
             Self::WebMqtt => "web-mqtt",
             Self::WebStomp => "web-stomp",
+            Self::WebAmqp => "web-amqp",
         }
     }
 
@@ -45,6 +54,7 @@ impl OptionalProtocol {
             Self::Stomp => "rabbitmq_stomp",
             Self::WebMqtt => "rabbitmq_web_mqtt",
             Self::WebStomp => "rabbitmq_web_stomp",
+            Self::WebAmqp => "rabbitmq_web_amqp",
         }
     }
 
@@ -54,14 +64,16 @@ impl OptionalProtocol {
             Self::Stomp => 61613,
             Self::WebMqtt => 15675,
             Self::WebStomp => 15674,
+            Self::WebAmqp => 15678,
         }
     }
 
-    /// The same protocol without WebSockets.
+    /// The same protocol without WebSockets, if that is optional too.
     pub(crate) fn base(self) -> Self {
         match self {
             Self::Mqtt | Self::WebMqtt => Self::Mqtt,
             Self::Stomp | Self::WebStomp => Self::Stomp,
+            Self::WebAmqp => self,
         }
     }
 
@@ -99,6 +111,7 @@ pub struct Protocols {
     stomp: Listener,
     web_mqtt: Listener,
     pub(super) web_stomp: Listener,
+    web_amqp: Listener,
     /// The errors in RabbitMQ's files that stop the start only if their protocol is enabled.
     pub(crate) errors: Vec<(OptionalProtocol, String)>,
 }
@@ -166,6 +179,7 @@ impl Protocols {
             OptionalProtocol::Stomp => &self.stomp,
             OptionalProtocol::WebMqtt => &self.web_mqtt,
             OptionalProtocol::WebStomp => &self.web_stomp,
+            OptionalProtocol::WebAmqp => &self.web_amqp,
         }
     }
 
@@ -215,6 +229,7 @@ impl Config {
             OptionalProtocol::Mqtt | OptionalProtocol::Stomp => &self.tls.amqp,
             OptionalProtocol::WebMqtt => &self.tls.web_mqtt,
             OptionalProtocol::WebStomp => &self.tls.web_stomp,
+            OptionalProtocol::WebAmqp => &self.tls.web_amqp,
         };
         let plain = listener
             .plain
@@ -236,7 +251,7 @@ pub(super) const SECTION: Section = Section {
             .default("none")
             .about(
                 "The protocols to serve in addition to AMQP: `all`, or a list of `mqtt`, `stomp`, \
-                 `web-mqtt` and `web-stomp`.",
+                 `web-mqtt`, `web-stomp` and `web-amqp`.",
             )
             .sets(|c, v| put(selection(v), &mut c.protocols.enabled)),
         key("anonymous_login_user")
@@ -353,6 +368,7 @@ pub(super) const MQTT_SECTION: Section = tcp_section!("MQTT listeners", mqtt, "1
 pub(super) const STOMP_SECTION: Section = tcp_section!("STOMP listeners", stomp, "127.0.0.1:61613");
 pub(super) const WEB_MQTT_SECTION: Section = web_section!("Web MQTT", web_mqtt, "15675");
 pub(super) const WEB_STOMP_SECTION: Section = web_section!("Web STOMP", web_stomp, "15674");
+pub(super) const WEB_AMQP_SECTION: Section = web_section!("Web AMQP", web_amqp, "15678");
 
 fn addresses(config: &Config, value: &toml::Value) -> Result<Vec<SocketAddr>, String> {
     listeners(value, config.amqp_interface())

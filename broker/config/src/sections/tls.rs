@@ -1,5 +1,5 @@
 //! The TLS settings for client listeners. As in RabbitMQ, the same keys exist under `ssl_options`,
-//! `management.ssl`, `prometheus.ssl`, `web_mqtt.ssl` and `web_stomp.ssl`.
+//! `management.ssl`, `prometheus.ssl`, and the `ssl` of each WebSocket listener.
 
 use std::path::PathBuf;
 
@@ -20,16 +20,18 @@ pub struct ListenerTls {
     pub metrics: TlsOptions,
     pub web_mqtt: TlsOptions,
     pub web_stomp: TlsOptions,
+    pub web_amqp: TlsOptions,
 }
 
 impl ListenerTls {
-    pub fn all(&self) -> [&TlsOptions; 5] {
+    pub fn all(&self) -> [&TlsOptions; 6] {
         [
             &self.amqp,
             &self.http,
             &self.metrics,
             &self.web_mqtt,
             &self.web_stomp,
+            &self.web_amqp,
         ]
     }
 
@@ -40,6 +42,7 @@ impl ListenerTls {
             metrics: TlsOptions::empty("prometheus.ssl"),
             web_mqtt: TlsOptions::empty("web_mqtt.ssl"),
             web_stomp: TlsOptions::empty("web_stomp.ssl"),
+            web_amqp: TlsOptions::empty("web_amqp.ssl"),
         }
     }
 }
@@ -182,13 +185,14 @@ pub(super) const MANAGEMENT_SECTION: Section = listener_section!(None, "manageme
 pub(super) const PROMETHEUS_SECTION: Section = listener_section!(None, "prometheus.ssl", metrics);
 pub(super) const WEB_MQTT_SECTION: Section = listener_section!(None, "web_mqtt.ssl", web_mqtt);
 pub(super) const WEB_STOMP_SECTION: Section = listener_section!(None, "web_stomp.ssl", web_stomp);
+pub(super) const WEB_AMQP_SECTION: Section = listener_section!(None, "web_amqp.ssl", web_amqp);
 
 pub(super) const LOGIN_SECTION: Section = Section {
     title: Some("Authentication"),
     keys: &[
         key("auth_mechanisms")
             .list()
-            .default("PLAIN,AMQPLAIN")
+            .default("PLAIN,AMQPLAIN,ANONYMOUS")
             .about("The allowed SASL mechanisms. `EXTERNAL` authenticates by client certificate.")
             .sets(|c, v| {
                 let all = [

@@ -50,7 +50,7 @@ pub(super) const SECTION: Section = Section {
             .sets(|c, v| put_some(text(v), &mut c.default_pass)),
         key("default_vhost")
             .default("/")
-            .about("The name of the first vhost of a new cluster.")
+            .about("The name of the first vhost of a new cluster, and the default for AMQP 1.0.")
             .sets(|c, v| put(text(v), &mut c.defaults.vhost)),
         key("default_user_tags")
             .list()

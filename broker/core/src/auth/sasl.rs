@@ -24,8 +24,8 @@ pub struct Credentials<'a> {
 }
 
 impl Mechanism {
-    /// The mechanisms that `connection.start` offers by default.
-    pub const DEFAULT: [Self; 2] = [Self::Plain, Self::AmqPlain];
+    /// The mechanisms that the server offers by default.
+    pub const DEFAULT: [Self; 3] = [Self::Plain, Self::AmqPlain, Self::Anonymous];
 
     #[must_use]
     pub fn from_name(name: &[u8]) -> Option<Self> {

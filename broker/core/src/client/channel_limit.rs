@@ -5,7 +5,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use warren_protocol::ReplyCode;
 
+use super::Client;
+use crate::endpoint::context::StepContext;
 use crate::exception::Exception;
+use crate::operations::limits;
 
 #[derive(Debug)]
 pub struct ChannelLimit {
@@ -35,6 +38,23 @@ impl ChannelLimit {
             "number of channels opened on node has reached the maximum allowed limit of ({max})"
         );
         Err(Exception::new(ReplyCode::NotAllowed, text))
+    }
+}
+
+impl<P> Client<P> {
+    /// Checks the limits of the user and the node for a connection that has `open` channels.
+    pub(crate) fn admit_channel(
+        &self,
+        open: usize,
+        cx: &StepContext<'_, '_>,
+    ) -> Result<Option<Permit>, Exception> {
+        let of = (&*self.endpoint.principal.user, self.endpoint.id);
+        limits::check_channel(cx.env.topology, of, open as u64)?;
+        self.options
+            .channel_limit
+            .as_ref()
+            .map(ChannelLimit::acquire)
+            .transpose()
     }
 }
 

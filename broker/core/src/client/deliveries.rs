@@ -38,6 +38,8 @@ pub(crate) enum Outgoing {
     Cancelled { number: u32 },
     /// The shard has stopped a consumer that the server is cancelling.
     Ended { number: u32 },
+    /// The shard has given up the link credit of a consumer, and has this many messages left.
+    Drained { number: u32, available: u64 },
     /// The consumer has exceeded its timeout, which is in milliseconds.
     Overdue { number: u32, timeout: u64 },
     Reply {

@@ -125,10 +125,17 @@ fn take_effect(session: &mut impl Handler, effect: Effect, cx: &mut StepContext<
             ..
         } => {
             let (number, channel) = (reply.consumer, channel_of(token));
+            let is_recall = client.endpoint.is_stream_recall(number, token);
             match client.endpoint.take_stream_reply(token, *reply, cx) {
                 Ok(messages) if messages.is_empty() => {}
                 Ok(messages) => client.queue_messages(number, messages),
-                Err(error) => session.report(error, Cause::Stream { channel }, cx),
+                Err(error) => return session.report(error, Cause::Stream { channel }, cx),
+            }
+            if is_recall {
+                let available = client.endpoint.end_stream_recall(number).into();
+                client
+                    .deliveries
+                    .push_back(Outgoing::Drained { number, available });
             }
         }
         Effect::Reply { token, reply, .. } if client.operations.contains_key(&token) => {

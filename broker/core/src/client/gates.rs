@@ -103,6 +103,28 @@ impl<P> Client<P> {
         node.map(|node| self.look_up(node, cx)).is_none()
     }
 
+    /// Like [`Self::may_start_publish`], for a message that was sent before an alarm was announced.
+    #[cold]
+    pub(crate) fn may_publish_despite_alarm(
+        &mut self,
+        publish: &Publish<'_>,
+        properties: Properties<'_>,
+        cx: &mut StepContext<'_, '_>,
+    ) -> bool {
+        let alarm = self.endpoint.flow.alarm.take();
+        let may_start = self.may_start_publish(publish, properties, cx);
+        self.endpoint.flow.alarm = alarm;
+        may_start
+    }
+
+    /// Whether the topology shows now if this queue exists. It needs no permission.
+    pub(crate) fn may_find_queue(&mut self, name: &[u8], cx: &mut StepContext<'_, '_>) -> bool {
+        let none = RemoteLookups::default();
+        let results = self.lookups.as_ref().map_or(&none, |it| &it.results);
+        let node = results.node_to_query(name, &self.endpoint, cx);
+        self.may_start_request(&[], cx) && node.map(|node| self.look_up(node, cx)).is_none()
+    }
+
     /// Checks a permission of the client's user.
     ///
     /// # Errors

@@ -97,6 +97,22 @@ pub struct ChannelInfo {
     pub messages_unconfirmed: u64,
     pub messages_uncommitted: u64,
     pub acks_uncommitted: usize,
+    /// The AMQP 1.0 link that the channel stands for.
+    pub link: Option<Box<LinkInfo>>,
+}
+
+#[derive(Clone, Debug)]
+pub struct LinkInfo {
+    /// The channel number of the link's session.
+    pub session: u16,
+    pub handle: u32,
+    pub name: Arc<str>,
+    /// The address of the broker's end. It is empty for a link without a target.
+    pub address: Arc<str>,
+    /// The client is the sender.
+    pub is_incoming: bool,
+    pub delivery_count: u32,
+    pub credit: u32,
 }
 
 pub(super) fn snapshot(session: &impl Handler) -> SessionInfo {

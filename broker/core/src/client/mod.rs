@@ -26,6 +26,7 @@ mod outbox;
 mod pause;
 mod steps;
 mod stream_arguments;
+pub(crate) mod stream_filters;
 mod subscribe;
 mod timers;
 
@@ -40,6 +41,7 @@ use self::heartbeat::Heartbeat;
 use self::login::{Admitted, PendingLogin};
 use self::memory_budget::Buffered;
 use self::pause::DeliveryPause;
+use crate::auth::sasl::Mechanism;
 use crate::endpoint::{Endpoint, Peer};
 use crate::ids::{SessionId, Token};
 use crate::operations::Control;
@@ -49,7 +51,7 @@ pub(crate) use self::channel::Channel;
 pub use self::channel_limit::ChannelLimit;
 pub(crate) use self::deliveries::{Encoder, Outgoing};
 pub(crate) use self::handler::{Cause, Handler};
-pub use self::info::{ChannelInfo, SessionInfo, State};
+pub use self::info::{ChannelInfo, LinkInfo, SessionInfo, State};
 pub(crate) use self::lifecycle::{Lifecycle, Phase};
 pub(crate) use self::login::{Details, EntryError, EntryRefusal, LOGIN_BYTES_MAX, Proof};
 pub use self::memory_budget::MemoryBudget;
@@ -179,6 +181,15 @@ impl<P> Client<P> {
     /// Whether the session has begun to release its resources.
     pub(crate) fn is_released(&self) -> bool {
         self.is_released
+    }
+
+    /// The SASL mechanisms that this client may choose from.
+    pub(crate) fn mechanisms(&self) -> impl Iterator<Item = Mechanism> {
+        let all = self.options.mechanisms.iter().copied();
+        // A trusted client has no credentials to send.
+        let is_trusted = matches!(&self.phase, Phase::Handshake(it) if it.trusted.is_some());
+        all.filter(|it| self.endpoint.peer.tls || *it != Mechanism::External)
+            .chain(is_trusted.then_some(Mechanism::Anonymous))
     }
 
     /// Returns a new incarnation, which distinguishes a channel from others with the same number.

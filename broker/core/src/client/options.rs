@@ -19,6 +19,13 @@ pub struct SessionOptions {
     pub frame_max: u32,
     /// The maximum number of open channels that the server offers.
     pub channel_max: u16,
+    /// The maximum number of AMQP 1.0 sessions per connection.
+    pub session_max: u16,
+    /// The maximum number of AMQP 1.0 links per session.
+    pub link_max: u16,
+    /// The vhost of an AMQP 1.0 client that names none.
+    pub default_vhost: Arc<str>,
+    pub node_name: Arc<str>,
     /// The heartbeat interval that the server proposes, in seconds. The client's choice applies. 0
     /// means no heartbeats.
     pub heartbeat: u16,
@@ -69,6 +76,10 @@ impl Default for SessionOptions {
             endpoint: Arc::default(),
             frame_max: FRAME_MAX_BYTES_DEFAULT,
             channel_max: CHANNEL_MAX_DEFAULT,
+            session_max: 64,
+            link_max: 256,
+            default_vhost: Arc::from("/"),
+            node_name: Arc::from("warren"),
             heartbeat: HEARTBEAT_SECONDS_DEFAULT,
             handshake_timeout_ms: 10_000,
             close_timeout_ms: 10_000,

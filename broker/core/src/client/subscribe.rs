@@ -52,6 +52,7 @@ impl<P> Client<P> {
             auto_ack: request.auto_ack,
             exclusive: request.exclusive,
             prefetch: u32::from(request.prefetch),
+            has_link_credit: false,
         };
         Ok(match stream {
             Some(stream) => consumers.attach_to_stream(queue, (subscription, stream), endpoint, cx),

@@ -37,6 +37,11 @@ pub trait QueueShards {
         draw
     }
 
+    /// The names of the nodes with a shard's replicas, beginning with its preferred leader.
+    fn node_names(&self, _shard: ShardId) -> Vec<String> {
+        Vec::new()
+    }
+
     /// Whether a queue without a leader locator is placed on the declaring node.
     fn is_local_by_default(&self) -> bool {
         false

@@ -193,6 +193,7 @@ impl Session {
                 }
             }
             Outgoing::Cancelled { number } => self.queue_gone(number, cx),
+            Outgoing::Drained { .. } => {}
             Outgoing::Ended { number } => {
                 let channel = self.conn.endpoint.holders.get(number).map(|it| it.channel);
                 if let Some(open) = channel.and_then(|it| self.channels.open_mut(it)) {

@@ -90,6 +90,7 @@ impl Shard {
                 } => self.apply_close(queue, (unused, if_next), meta.time, context),
                 Command::Settle { queue, runs } => self.settle(queue, runs.iter(), context),
                 Command::Return { queue, runs } => self.count_returns(queue, runs, context),
+                Command::Annotate(annotation) => self.annotate(&annotation, context),
                 Command::Purge(purge) => self.purge(&purge, context),
                 Command::Reserve { queue, reserved } if reserved.0 == 0 => mark_of = Some(queue),
                 Command::Reserve { queue, reserved } if announced == Some(queue) => {
@@ -105,9 +106,8 @@ impl Shard {
                     self.enqueue_as_dead(queue, body, (DeathReason::MaxLength, meta.time), context);
                 }
                 Command::RejectNextPublish(it) => self.reject_next(it, meta, &reader, context)?,
-                Command::Backup(command) => {
-                    let place = locate(&reader, command.message());
-                    self.apply_backup(command, (place, meta.time), context);
+                Command::Backup(it) => {
+                    self.apply_backup(it, (locate(&reader, it.message()), meta.time), context);
                 }
                 Command::Mqtt(it) => self.apply_mqtt(it, (meta, payload), context)?,
                 Command::Barrier { session, token } => self.reach_barrier(session, token, context),

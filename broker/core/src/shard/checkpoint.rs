@@ -18,7 +18,7 @@ use warren_cluster_core::rows::Version;
 
 use super::configure::Versions;
 use crate::definitions::{DeadLetterTarget, QueueOptions};
-use crate::ids::{Holder, QueueId, SessionId};
+use crate::ids::{Holder, MessageId, QueueId, SessionId};
 use crate::shard::queue::blocks::{BLOCK_IDS, Block, Blocks};
 use crate::shard::queue::deduplication::{self, DeduplicationCache};
 use crate::shard::queue::reference::{ENCODED_BYTES, MessageRef};
@@ -26,7 +26,7 @@ use crate::shard::queue::store::Entry;
 use crate::shard::queue::{Queue, options};
 
 use super::Shard;
-use super::command::{self, Bounds};
+use super::command::{self, Annotation, Bounds};
 use super::dead_letter::outbox::Outbox;
 use super::deleted_queues::DeletedQueues;
 use super::effect::Effect;
@@ -65,6 +65,8 @@ const TAKEN: u8 = 11;
 pub(super) const BACKUP_CHUNK: [u8; 2] = [VERSION, 12];
 /// The tag of a record with the key and the session of one message in an MQTT store.
 const STORE_ENTRY: u8 = 28;
+/// The tag of a record with the headers that consumers have added to one message.
+const ANNOTATION: u8 = 29;
 
 /// The maximum number of deduplication entries per record.
 const SEEN_PER_RECORD: usize = 1000;
@@ -210,6 +212,7 @@ impl CheckpointState {
             write_queue(queue, &mut chunk);
             out.chunk(&chunk);
             write_dedup_cache(queue, *out);
+            write_annotations(queue, |records| write_record(records, *out));
             begin_stream(queue, *out);
         }
         let Some(ids) = ids else {
@@ -285,6 +288,7 @@ impl CheckpointState {
             queue.epoch = self.epoch;
             write_queue(queue, chunk);
             write_dedup_cache(queue, out);
+            write_annotations(queue, |records| write_record(records, out));
             begin_stream(queue, out);
         }
         let id = queue.id;
@@ -352,6 +356,10 @@ impl CheckpointState {
                 STORE_ENTRY => {
                     let store = present(slots, QueueId(reader.u64()?)).store_or_default();
                     store.insert(reader.u64()?, Entry::decode(&mut reader)?);
+                }
+                ANNOTATION => {
+                    let it = Annotation::decode(&mut reader)?;
+                    present(slots, it.queue).set_annotations(it.message.0, it.headers);
                 }
                 DEAD_LETTERS => outbox.decode(&mut reader)?,
                 CONFIGURED => versions.definitions = Version(reader.u64()?),
@@ -528,6 +536,23 @@ fn write_entries(queue: &Queue, block: u64, out: &mut dyn CheckpointWriter) {
     }
 }
 
+fn write_annotations(queue: &Queue, mut write: impl FnMut(&[u8])) {
+    let (mut records, mut all) = (Vec::new(), queue.annotations().peekable());
+    while let Some((id, headers)) = all.next() {
+        records.push(ANNOTATION);
+        Annotation {
+            queue: queue.id,
+            message: MessageId(id),
+            headers,
+        }
+        .encode(&mut records);
+        if records.len() >= CHUNK_BYTES || all.peek().is_none() {
+            write(&records);
+            records.clear();
+        }
+    }
+}
+
 fn write_record(record: &[u8], out: &mut dyn CheckpointWriter) {
     out.chunk(&[&[VERSION], record].concat());
 }
@@ -691,6 +716,7 @@ impl Shard {
                 continue;
             };
             write_queue(&slot.queue, out);
+            write_annotations(&slot.queue, |records| out.extend_from_slice(records));
             for (id, entry) in slot.queue.store_entries(0..=u64::MAX) {
                 out.extend_from_slice(&id.to_le_bytes());
                 entry.encode(out);

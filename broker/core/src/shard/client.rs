@@ -13,6 +13,7 @@ mod cancelled_consumers;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use warren_cluster_core::broken;
 use warren_cluster_core::ids::{NodeId, Seq};
 use warren_cluster_core::machine::{self, Malformed};
 use warren_cluster_core::send_buffer::SendBuffer;
@@ -33,6 +34,8 @@ pub struct QueueClient {
     /// Ordered by session, so that the holders of an ending session form one range.
     holders: BTreeMap<(SessionId, QueueId, u32), LocalHolder>,
     in_flight: VecDeque<(Seq, Settle)>,
+    /// The annotations that are not known to be logged.
+    annotations: VecDeque<(Seq, Input)>,
     cancelled_consumers: CancelledConsumers,
     paused: BTreeSet<SessionId>,
     connecting: Connecting,
@@ -123,6 +126,7 @@ fn requester_of(input: &Input) -> Option<(SessionId, Token)> {
             requester, token, ..
         } => Some((*requester, *token)),
         Input::SettleBarrier { session, token } => Some((*session, *token)),
+        Input::Drain { holder, token, .. } => Some((holder.session, *token)),
         Input::Stream(it) => Some((it.requester.session, it.requester.token)),
         _ => None,
     }
@@ -146,6 +150,12 @@ impl QueueClient {
             self.requests.remove(&before);
         }
         self.requests.insert(number, input.clone());
+    }
+
+    fn remember_query(&mut self, input: &Input) {
+        if let Some((session, token)) = requester_of(input) {
+            self.remember_request(session, token, input);
+        }
     }
 
     #[inline(never)]
@@ -210,6 +220,14 @@ impl QueueClient {
         }
     }
 
+    /// Records that the leader has taken a consumer's credit, so that no claim restores it.
+    fn drained(&mut self, queue: QueueId, holder: Holder) {
+        let holding = self.holders.get_mut(&key(queue, holder));
+        if let Some(attach) = holding.and_then(|holding| holding.consumer.as_mut()) {
+            attach.window.messages = 0;
+        }
+    }
+
     fn set_paused(&mut self, session: SessionId, is_paused: bool) {
         match is_paused {
             true => self.paused.insert(session),
@@ -232,14 +250,16 @@ impl QueueClient {
         }
     }
 
-    /// Drops the attach and get requests of a holder whose channel has closed. A late response
+    /// Drops the unanswered requests of a holder whose channel has closed. A late response
     /// would otherwise register the holder again.
     fn forget_requests(&mut self, holder: Holder) {
         let range = (holder.session, Token(0))..=(holder.session, Token(u64::MAX));
         let requests = &self.requests;
         let is_its = |number: &u64| match requests.get(number) {
             Some(Input::Attach(attach)) => attach.holder == holder,
-            Some(Input::Get { holder: asked, .. }) => *asked == holder,
+            Some(Input::Get { holder: asked, .. } | Input::Drain { holder: asked, .. }) => {
+                *asked == holder
+            }
             _ => false,
         };
         let asked = self.asked.range(range).filter(|(_, at)| is_its(at));
@@ -268,7 +288,10 @@ impl QueueClient {
             let ends = |input: &Input| {
                 matches!(
                     input,
-                    Input::Attach(_) | Input::Get { .. } | Input::SettleBarrier { .. }
+                    Input::Attach(_)
+                        | Input::Get { .. }
+                        | Input::Drain { .. }
+                        | Input::SettleBarrier { .. }
                 )
             };
             if self.requests.get(&number).is_none_or(ends) {
@@ -473,11 +496,9 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
             | Input::Backup { .. }
             | Input::Recall { .. }
             | Input::SettleBarrier { .. }
-            | Input::Stream(_) => {
-                if let Some((session, token)) = requester_of(&input) {
-                    self.remember_request(session, token, &input);
-                }
-            }
+            | Input::Drain { .. }
+            | Input::Stream(_) => self.remember_query(&input),
+            Input::Annotate(_) => self.annotations.push_back((seq, input.clone())),
             Input::RemoveHolder { queue, holder } => self.on_holder_removed(seq, *queue, *holder),
             Input::SessionEnded { session } => self.session_gone(seq, *session),
             Input::Pause { session, is_paused } => self.set_paused(*session, *is_paused),
@@ -523,6 +544,10 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
                 reply,
             } => match self.take_request(*requester, *token) {
                 Some(Input::Mqtt(request)) => self.connecting.receive(request, reply, inputs),
+                Some(Input::Drain { queue, holder, .. }) => {
+                    self.drained(queue, holder);
+                    true
+                }
                 request => request.is_some() || matches!(reply, Reply::Stream(_)),
             },
             Effect::Cancelled {
@@ -556,11 +581,14 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
         while self.in_flight.front().is_some_and(|(of, _)| *of <= seq) {
             self.in_flight.pop_front();
         }
+        while self.annotations.pop_front_if(|it| it.0 <= seq).is_some() {}
         self.cancelled_consumers.logged(seq);
     }
 
     fn has_in_flight(&self) -> bool {
-        !self.in_flight.is_empty() || !self.cancelled_consumers.is_empty()
+        !self.in_flight.is_empty()
+            || !self.annotations.is_empty()
+            || !self.cancelled_consumers.is_empty()
     }
 
     fn has_holders(&self) -> bool {
@@ -625,10 +653,14 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
             is_paused: true,
         };
         let mut all: Vec<_> = self.paused.iter().map(pause).collect();
+        all.extend(self.annotations.drain(..).map(|it| it.1));
         all.extend(in_flight.map(|(_, settle)| Input::Settle(settle)));
         all.extend(self.cancelled_consumers.take());
         self.asked.clear();
         all.extend(std::mem::take(&mut self.requests).into_values());
+        if broken!("amqp10_drain_not_resent") {
+            all.retain(|it| !matches!(it, Input::Drain { .. }));
+        }
         all
     }
 
@@ -636,6 +668,7 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
     /// acknowledgement could remove a new message that has the same id.
     fn revoke_deliveries(&mut self) -> Vec<Effect> {
         self.in_flight.clear();
+        self.annotations.clear();
         let mut effects = Vec::new();
         self.holders.retain(|&(session, queue, number), holding| {
             let is_automatic = holding.consumer.as_ref().is_some_and(|it| it.auto_ack);
@@ -670,6 +703,7 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
             }
         }
         self.in_flight.clear();
+        self.annotations.clear();
         self.cancelled_consumers.clear();
         effects
     }
@@ -691,53 +725,12 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
                 token,
             }),
             Input::SettleBarrier { session, token } => Some(Effect::Settled { session, token }),
-            Input::Close {
-                requester, token, ..
-            }
-            | Input::Purge {
-                requester, token, ..
-            }
-            | Input::List {
-                requester, token, ..
-            }
-            | Input::Discard {
-                requester, token, ..
-            }
-            | Input::Count {
-                requester, token, ..
-            }
-            | Input::CountPending {
-                requester, token, ..
-            }
-            | Input::CountDemand {
-                requester, token, ..
-            }
-            | Input::Backup {
-                requester, token, ..
-            }
-            | Input::Recall {
-                requester, token, ..
-            } => Some(Effect::Reply {
+            Input::Stream(_) => None,
+            _ => requester_of(input).map(|(requester, token)| Effect::Reply {
                 requester,
                 token,
                 reply: Reply::NoQueue,
             }),
-            Input::Create { .. }
-            | Input::Configure { .. }
-            | Input::Drop { .. }
-            | Input::Route { .. }
-            | Input::PostponeRouting { .. }
-            | Input::LookUp { .. }
-            | Input::ReadHeads(_)
-            | Input::Forwarded { .. }
-            | Input::RemoveHolder { .. }
-            | Input::Credit { .. }
-            | Input::Settle(_)
-            | Input::SessionEnded { .. }
-            | Input::Pause { .. }
-            | Input::Mqtt(_)
-            | Input::Stream(_)
-            | Input::Claim(_) => None,
         }
     }
 

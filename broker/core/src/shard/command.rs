@@ -46,6 +46,7 @@ const ARRIVED_AT_QUEUE: u8 = 18;
 pub(super) const BACKUP: u8 = 19;
 const REJECT_NEXT_PUBLISH: u8 = 20;
 pub(super) const MQTT: u8 = 28;
+const ANNOTATE: u8 = 29;
 
 const TTL: u8 = 1;
 const DEAD_LETTER: u8 = 2;
@@ -138,6 +139,34 @@ pub struct Purge<'a> {
     pub kept: Runs<'a>,
 }
 
+/// Adds headers to a queued message. Needs cluster version 4.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Annotation<'a> {
+    pub queue: QueueId,
+    pub message: MessageId,
+    /// The entries of a field table.
+    pub headers: &'a [u8],
+}
+
+impl<'a> Annotation<'a> {
+    pub(super) fn encode(&self, out: &mut impl BufMut) {
+        out.put_u64_le(self.queue.0);
+        out.put_u64_le(self.message.0);
+        out.put_u32_le(self.headers.len() as u32);
+        out.put_slice(self.headers);
+    }
+
+    pub(super) fn decode(reader: &mut Reader<'a>) -> Result<Self, Malformed> {
+        let (queue, message) = (QueueId(reader.u64()?), MessageId(reader.u64()?));
+        let len = reader.u32()? as usize;
+        Ok(Self {
+            queue,
+            message,
+            headers: reader.take(len)?,
+        })
+    }
+}
+
 /// One command, borrowed from its entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Command<'a> {
@@ -184,6 +213,7 @@ pub enum Command<'a> {
         runs: CountedRuns<'a>,
     },
     Purge(Purge<'a>),
+    Annotate(Annotation<'a>),
     /// Messages below `reserved` may have been delivered.
     Reserve {
         queue: QueueId,
@@ -436,6 +466,11 @@ pub(crate) fn encode_configure(
     Queues::encode(queues, out);
 }
 
+pub(crate) fn encode_annotation(out: &mut BytesMut, annotation: &Annotation<'_>) {
+    out.put_u8(ANNOTATE);
+    annotation.encode(out);
+}
+
 pub(crate) fn encode_drop(out: &mut BytesMut, queue: QueueId) {
     put_head(out, DROP, queue);
 }
@@ -596,6 +631,7 @@ pub(crate) fn decode<'a>(reader: &mut Reader<'a>) -> Result<Command<'a>, Malform
             session: SessionId(reader.u64()?),
             token: Token(reader.u64()?),
         },
+        ANNOTATE => Command::Annotate(Annotation::decode(reader)?),
         CONFIGURE => decode_configure(reader)?,
         ACTIVATE => Command::Activate {
             queue: QueueId(reader.u64()?),

@@ -15,6 +15,8 @@ use super::stream::StreamInput;
 use crate::definitions::DestinationKind;
 use crate::ids::{Holder, MessageId, QueueId, SessionId, Token};
 
+pub use super::queue::annotations::ANNOTATION_BYTES_MAX;
+
 /// The cluster version from which [`Input::List`] can request the contents of messages.
 pub const BROWSING_SINCE: u32 = 3;
 /// The cluster version from which a session can send [`Input::Pause`].
@@ -99,6 +101,16 @@ pub struct Settle {
     pub verdict: Verdict,
 }
 
+/// Adds headers to a delivered message, before its consumer requeues or rejects it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Annotate {
+    pub queue: QueueId,
+    pub holder: Holder,
+    pub message: MessageId,
+    /// The entries of a field table.
+    pub headers: Bytes,
+}
+
 /// The destination of a binding.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Recipient {
@@ -156,6 +168,16 @@ pub enum Input {
         messages: u32,
         bytes: u64,
     },
+    /// Delivers what a consumer's window allows, and then takes its message credit away. Answered
+    /// by `Reply::Counts`, whose `ready` is 0 unless the window was too small, or by `NoQueue`.
+    /// Needs cluster version 4.
+    Drain {
+        queue: QueueId,
+        holder: Holder,
+        token: Token,
+    },
+    /// It has no response, and needs cluster version 4.
+    Annotate(Box<Annotate>),
     Settle(Settle),
     /// Answered by [`super::effect::Effect::Settled`] once all settles before it from this
     /// session are committed in this shard (`tx.commit`).
@@ -308,6 +330,7 @@ impl Input {
             | Self::Detach { queue, .. }
             | Self::RemoveHolder { queue, .. }
             | Self::Credit { queue, .. }
+            | Self::Drain { queue, .. }
             | Self::Get { queue, .. }
             | Self::Purge { queue, .. }
             | Self::List { queue, .. }
@@ -320,6 +343,7 @@ impl Input {
             Self::Stream(input) => Some(input.queue),
             Self::Mqtt(input) => Some(input.store),
             Self::Settle(settle) => Some(settle.queue),
+            Self::Annotate(input) => Some(input.queue),
             Self::SettleBarrier { .. }
             | Self::Backup { .. }
             | Self::SessionEnded { .. }
@@ -349,9 +373,11 @@ impl Input {
             Self::Stream(input) => Some(input.requester.session),
             Self::Mqtt(input) => Some(input.owner.session),
             Self::Settle(settle) => Some(settle.holder.session),
+            Self::Annotate(input) => Some(input.holder.session),
             Self::Detach { holder, .. }
             | Self::RemoveHolder { holder, .. }
             | Self::Credit { holder, .. }
+            | Self::Drain { holder, .. }
             | Self::Get { holder, .. } => Some(holder.session),
             Self::Close { requester, .. }
             | Self::Purge { requester, .. }

@@ -38,6 +38,7 @@
 //! - Statistics: `stats.rs`
 //! - Streams: `stream/`
 
+mod annotate;
 mod apply;
 mod backlog;
 pub mod backup;

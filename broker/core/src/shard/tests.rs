@@ -11,6 +11,7 @@ use super::input::{Attach, Input, QueueConfig, Settle, Verdict, Window};
 use super::rig::Rig;
 use super::{Shard, ShardOptions};
 
+mod annotations;
 mod backlog;
 mod backup;
 mod browse;

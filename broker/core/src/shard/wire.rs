@@ -20,7 +20,9 @@ use crate::definitions::DestinationKind;
 use crate::ids::{Holder, MessageId, QueueId, SessionId, Token};
 
 pub use self::effects::{decode_effects, encode_effects};
-use super::input::{Attach, Claim, ClaimedHolder, Input, Recipient, Settle, Verdict, Window};
+use super::input::{
+    Annotate, Attach, Claim, ClaimedHolder, Input, Recipient, Settle, Verdict, Window,
+};
 use super::mqtt::wire as mqtt;
 use super::stream::wire as stream;
 
@@ -63,6 +65,9 @@ const DISCARD_MOVED: u8 = 26;
 const STREAM: u8 = 27;
 /// The tag of `Input::Mqtt` and of its reply. It needs cluster version 4.
 const MQTT: u8 = 28;
+/// The tags of `Input::Drain` and `Input::Annotate`. They need cluster version 4.
+const DRAIN: u8 = 29;
+const ANNOTATE: u8 = 30;
 
 /// Appends an input for a leader on another node.
 ///
@@ -82,11 +87,7 @@ pub fn encode_input(input: &Input, out: &mut SendBuffer) {
             unreachable!("this input is only for leaders on the same node")
         }
         Input::Attach(attach) => {
-            out.put_u8(if attach.timeout.is_some() {
-                ATTACH_TIMED
-            } else {
-                ATTACH
-            });
+            out.put_u8(attach.timeout.map_or(ATTACH, |_| ATTACH_TIMED));
             put_attach(attach, out);
         }
         Input::Settle(settle) => put_settle(settle, out),
@@ -115,6 +116,8 @@ pub fn encode_input(input: &Input, out: &mut SendBuffer) {
         Input::Detach { .. }
         | Input::RemoveHolder { .. }
         | Input::Credit { .. }
+        | Input::Drain { .. }
+        | Input::Annotate(_)
         | Input::Get { .. } => put_of_holder(input, out),
         Input::Close { .. }
         | Input::Purge { .. }
@@ -150,6 +153,21 @@ fn put_of_holder(input: &Input, out: &mut impl BufMut) {
             out.put_u8(DETACH);
             put_holder(*queue, *holder, out);
             out.put_u64_le(token.0);
+        }
+        Input::Drain {
+            queue,
+            holder,
+            token,
+        } => {
+            out.put_u8(DRAIN);
+            put_holder(*queue, *holder, out);
+            out.put_u64_le(token.0);
+        }
+        Input::Annotate(it) => {
+            out.put_u8(ANNOTATE);
+            put_holder(it.queue, it.holder, out);
+            out.put_u64_le(it.message.0);
+            put_name(&it.headers, out);
         }
         Input::RemoveHolder { queue, holder } => {
             out.put_u8(GONE);
@@ -322,7 +340,7 @@ fn read_input(reader: &mut Reader<'_>) -> Result<Input, Malformed> {
         CLOSE | PURGE | COUNT | COUNT_PENDING | COUNT_DEMAND => question(kind, reader)?,
         LIST | BROWSE | DISCARD | DISCARD_MOVED => messages::question(kind, reader)?,
         BACKUP => messages::backup_query(reader)?,
-        DETACH | GONE | CREDIT | GET => of_holder(kind, reader)?,
+        DETACH | GONE | CREDIT | DRAIN | ANNOTATE | GET => of_holder(kind, reader)?,
         ATTACH | ATTACH_TIMED => Input::Attach(attach(kind == ATTACH_TIMED, reader)?),
         SETTLE => Input::Settle(settle(reader)?),
         RECALL => {
@@ -411,6 +429,17 @@ fn of_holder(kind: u8, reader: &mut Reader<'_>) -> Result<Input, Malformed> {
             holder,
             token: Token(reader.u64()?),
         },
+        DRAIN => Input::Drain {
+            queue,
+            holder,
+            token: Token(reader.u64()?),
+        },
+        ANNOTATE => Input::Annotate(Box::new(Annotate {
+            queue,
+            holder,
+            message: MessageId(reader.u64()?),
+            headers: name(reader)?,
+        })),
         GONE => Input::RemoveHolder { queue, holder },
         CREDIT => Input::Credit {
             queue,

@@ -84,7 +84,7 @@ impl StompSession {
                 self.client.endpoint.counters().discards[Discard::ConsumerGone] += 1
             }
             // This session holds no deliveries back, and never queues these entries.
-            Outgoing::Resume { .. } | Outgoing::Ended { .. } => {}
+            Outgoing::Resume { .. } | Outgoing::Ended { .. } | Outgoing::Drained { .. } => {}
         }
         self.write_receipts(cx);
     }

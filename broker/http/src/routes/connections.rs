@@ -1,5 +1,6 @@
 //! Routes for the connections of all nodes. Users without the `monitoring` tag see only their own.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::ser::SerializeMap;
@@ -14,10 +15,10 @@ use crate::error::Error;
 use crate::figures::{Figures, GarbageCollection, OPTIONS, entries};
 use crate::list::{Key, Row, list, list_chosen};
 use crate::route::Needs::{Management, OwnOr};
-use crate::route::Schema::{Boolean, Integer, Map, Object, Optional, Text};
+use crate::route::Schema::{Boolean, Integer, List, Map, Object, Optional, Text};
 use crate::route::{Route, Schema};
 use warren_runtime::broker::statistics::history::{Figure, Series};
-use warren_runtime::broker::statistics::report::{Connection, Tls};
+use warren_runtime::broker::statistics::report::{Channel, Connection, Link, Tls};
 use warren_runtime::broker::statistics::{Subject, View, ViewScope};
 
 const CONNECTION: Schema = Object(
@@ -28,6 +29,7 @@ const CONNECTION: Schema = Object(
         ("vhost", Text),
         ("user", Text),
         ("user_provided_name", Optional(&Text)),
+        ("container_id", Optional(&Text)),
         ("client_properties", Map),
         ("protocol", Text),
         ("auth_mechanism", Text),
@@ -49,6 +51,27 @@ const CONNECTION: Schema = Object(
         ("peer_cert_subject", Optional(&Text)),
         ("peer_cert_issuer", Optional(&Text)),
         ("peer_cert_validity", Optional(&Text)),
+    ],
+);
+const LINK: Schema = Object(
+    "SessionLink",
+    &[
+        ("handle", Integer),
+        ("link_name", Text),
+        ("source_address", Optional(&Text)),
+        ("target_address", Optional(&Text)),
+        ("delivery_count", Integer),
+        ("credit", Integer),
+        ("unconfirmed_messages", Optional(&Integer)),
+    ],
+);
+const SESSION: Schema = Object(
+    "AmqpSession",
+    &[
+        ("channel_number", Integer),
+        ("outgoing_unsettled_deliveries", Integer),
+        ("incoming_links", List(&LINK)),
+        ("outgoing_links", List(&LINK)),
     ],
 );
 const BRIEF: Schema = Object(
@@ -81,7 +104,8 @@ pub(super) fn routes() -> Vec<Route> {
              close another user's connection",
             close_one),
         Route::get("/api/connections/{name}/sessions", Management,
-            "Always returns an error, because only AMQP 1.0 has sessions", sessions),
+            "Lists the sessions of an AMQP 1.0 connection that have links", sessions)
+            .lists(&SESSION).without_leader(),
     ]
 }
 
@@ -205,8 +229,52 @@ async fn close(call: &Call, connections: &[Arc<Connection>]) -> Answer {
 
 async fn sessions(call: Call) -> Answer {
     let view = call.broker.view(ViewScope::CONNECTIONS).await;
-    named(&call, &view, Privilege::Monitoring).await?;
-    Err(Error::bad_request("connection does not use AMQP 1.0"))
+    let connection = named(&call, &view, Privilege::Monitoring).await?;
+    if connection.container_id().is_none() {
+        return Err(Error::bad_request("connection does not use AMQP 1.0"));
+    }
+    list(&call, move || {
+        let mut sessions = BTreeMap::<u32, Vec<_>>::new();
+        for channel in &connection.channels {
+            if let Some(link) = channel.link.as_deref() {
+                sessions
+                    .entry(link.session)
+                    .or_default()
+                    .push((channel, link));
+            }
+        }
+        sessions
+            .iter()
+            .map(|(number, links)| session(*number, links))
+            .collect()
+    })
+    .await
+}
+
+fn session(number: u32, links: &[(&Channel, &Link)]) -> Value {
+    let (mut incoming, mut outgoing) = (Vec::new(), Vec::new());
+    for (channel, link) in links {
+        let mut row = json!({
+            "handle": link.handle,
+            "link_name": link.name,
+            "delivery_count": link.delivery_count,
+            "credit": link.credit,
+        });
+        if link.is_incoming {
+            row["target_address"] = json!(link.address);
+            row["unconfirmed_messages"] = json!(channel.unconfirmed);
+            incoming.push(row);
+        } else {
+            row["source_address"] = json!(link.address);
+            outgoing.push(row);
+        }
+    }
+    json!({
+        "channel_number": number,
+        "outgoing_unsettled_deliveries": links.iter().map(|it| it.0.unacked).sum::<u64>(),
+        "incoming_links": incoming,
+        "outgoing_links": outgoing,
+    })
 }
 
 /// The connection details that are shown for channels and exclusive queues.
@@ -281,6 +349,9 @@ impl Serialize for ConnectionRow<'_> {
         );
         if let Some(name) = connection.user_provided_name() {
             entries!(map, "user_provided_name" => String::from_utf8_lossy(name));
+        }
+        if let Some(id) = connection.container_id() {
+            entries!(map, "container_id" => String::from_utf8_lossy(id));
         }
         if let Some(reason) = &connection.blocked_reason {
             entries!(map, "blocked_reason" => reason);

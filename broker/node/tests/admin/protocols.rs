@@ -7,7 +7,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 use warren_broker_core::protocol::PROTOCOLS_SINCE;
-use warren_config::protocols::OptionalProtocol::{self, Mqtt, Stomp, WebMqtt, WebStomp};
+use warren_config::protocols::OptionalProtocol::{self, Mqtt, Stomp, WebAmqp, WebMqtt, WebStomp};
 use warren_net::listener::accept_optional;
 use warren_runtime::ports::Service;
 
@@ -134,6 +134,25 @@ async fn mqtt_packets_span_frames_and_are_counted_under_their_protocol() {
     let (kind, payload) = socket.receive().await;
     assert!(kind == CLOSE && payload.starts_with(&1003_u16.to_be_bytes()));
     drop(socket);
+    stop(node).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn amqp10_over_websockets_admits_guest_only_from_a_local_page() {
+    const LOGIN: &[u8] =
+        b"AMQP\x03\x01\0\0\0\0\0\x19\x02\x01\0\0\0\x53\x41\xc0\x0c\x01\xa3\x09ANONYMOUS";
+    const OUTCOME: &[u8] = b"\0\x53\x44\xc0\x03\x01\x50";
+    let (node, address) = start(WebAmqp, &[]).await;
+    for (origin, code) in [("http://localhost", 0), ("https://shop.example", 1)] {
+        let headers = format!("Sec-WebSocket-Protocol: amqp\r\nOrigin: {origin}");
+        let (mut socket, _) = Socket::upgrade(address, "/ws", &headers).await;
+        socket.send(BINARY, LOGIN).await;
+        let mut bytes = Vec::new();
+        while !bytes.windows(OUTCOME.len()).any(|it| it == OUTCOME) {
+            bytes.extend(socket.receive().await.1);
+        }
+        assert_eq!(bytes.last(), Some(&code), "{origin}");
+    }
     stop(node).await;
 }
 

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use warren_broker_core::amqp10::Amqp10Session;
 use warren_broker_core::client::{Client, SessionOptions};
 use warren_broker_core::endpoint::Peer;
 use warren_broker_core::endpoint::event::Event;
@@ -16,10 +17,13 @@ use super::sessions::Mailbox;
 use super::{Broker, random};
 
 impl Broker {
-    /// Opens the session of a new AMQP 0-9-1 client.
+    /// Opens the session of a new client of either AMQP version.
     pub fn open_session(&self, peer: Peer) -> (AmqpSession, Arc<Mailbox>) {
         let (client, mailbox) = self.open_client(peer, Protocol::Amqp091, self.session_options());
-        (AmqpSession::new(client, None), mailbox)
+        (
+            AmqpSession::new(client, Some(Amqp10Session::boxed)),
+            mailbox,
+        )
     }
 
     /// Registers a new client. The caller creates its protocol's session from the result.

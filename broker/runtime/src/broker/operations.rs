@@ -453,6 +453,21 @@ impl QueueShards for Broker {
         declared.fetch_add(1, Ordering::Relaxed)
     }
 
+    fn node_names(&self, shard: ShardId) -> Vec<String> {
+        let Some(directory) = self.cluster.get().map(|it| it.directory()) else {
+            return Vec::new();
+        };
+        let voters = directory
+            .replicas
+            .get(&shard)
+            .into_iter()
+            .flat_map(|it| &it.value.voters);
+        let nodes = voters.map(|it| it.node()).chain(shard.host());
+        nodes
+            .filter_map(|it| Some(directory.nodes.get(&it)?.value.name.clone()))
+            .collect()
+    }
+
     fn is_local_by_default(&self) -> bool {
         self.config().channels.queues_are_client_local
     }

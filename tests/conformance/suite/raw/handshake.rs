@@ -71,15 +71,21 @@ fn garbage_for_a_header(target: &Target) -> CheckResult {
     header_refused(target, &[0xff; 8])
 }
 
+/// A client of AMQP 1.0 that skips SASL is told to use it.
 fn amqp_1_0_header(target: &Target) -> CheckResult {
-    let server = server(&target.url)?;
-    if !server.is_warren && server.version >= (4, 0) {
+    if server(&target.url)?.version < (4, 0) {
         return Err(Stop::Skipped(
-            "since 4.0 RabbitMQ speaks AMQP 1.0 itself".to_owned(),
+            "before 4.0, AMQP 1.0 needs a plugin".to_owned(),
         ));
     }
-    header_refused(target, b"AMQP\x00\x01\x00\x00")?;
-    header_refused(target, b"AMQP\x03\x01\x00\x00")
+    let mut peer = Peer::connect(target)?;
+    peer.send(b"AMQP\x00\x01\x00\x00")?;
+    equal(
+        peer.read(8)?.as_deref(),
+        Some(&b"AMQP\x03\x01\x00\x00"[..]),
+        "answer to a header without SASL",
+    )?;
+    peer.expect_end()
 }
 
 fn unknown_version_header(target: &Target) -> CheckResult {

@@ -223,7 +223,11 @@ impl Endpoint {
     fn give_credit(&mut self, number: u32, shared: u16, cx: &mut StepContext<'_, '_>) {
         let window = self.options.window;
         let holder = self.holder(number);
-        let Some(holding) = self.holders.get_mut(number) else {
+        let Some(holding) = self
+            .holders
+            .get_mut(number)
+            .filter(|it| !it.has_link_credit)
+        else {
             return;
         };
         if holding.stream.is_some() {

@@ -25,9 +25,11 @@ pub(crate) struct HolderState {
     pub(crate) number: u32,
     pub(crate) channel: u16,
     pub(crate) auto_ack: bool,
-    /// A no-ack consumer that a channel-wide prefetch can hold back. The shard keeps each message
+    /// A no-ack consumer that the session can hold back. The shard keeps each message
     /// until the session has written it, so that a cancel or a disconnect does not lose it.
     pub(crate) acks_on_write: bool,
+    /// The protocol grants the credit itself.
+    pub(super) has_link_credit: bool,
     pub(crate) exclusive: bool,
     /// The holder is a consumer whose cancellation has not started.
     pub(super) is_active: bool,

@@ -3,6 +3,7 @@
 pub(crate) mod deliver;
 pub(crate) mod get;
 pub(crate) mod holders;
+mod link_credit;
 pub(super) mod requeue;
 pub(crate) mod settle;
 pub(crate) mod stream;
@@ -36,6 +37,8 @@ pub(crate) struct Subscription {
     pub(crate) prefetch: u32,
     /// The consumer's own acknowledgement timeout, in milliseconds.
     pub(crate) timeout: Option<u32>,
+    /// The consumer gets only the credit of [`Endpoint::set_link_credit`].
+    pub(crate) has_link_credit: bool,
 }
 
 /// The consuming half of a channel. Its consumers and gets share one sequence of delivery tags.
@@ -90,6 +93,9 @@ impl Consumers {
         let auto_ack = subscription.auto_ack;
         let mut window = endpoint.options.window;
         window.messages = window.message_limit(if auto_ack { 0 } else { self.shared_prefetch });
+        if subscription.has_link_credit {
+            window.messages = 0;
+        }
         let (number, token) = (endpoint.holders.issue(), endpoint.token(self.channel));
         let mut state = self.holder_state(number, queue, subscription);
         state.window = window.messages;
@@ -115,7 +121,9 @@ impl Consumers {
             number,
             channel: self.channel,
             auto_ack: settings.auto_ack,
-            acks_on_write: settings.auto_ack && self.shared_prefetch != 0 && !queue.counts,
+            acks_on_write: settings.auto_ack
+                && (settings.has_link_credit || self.shared_prefetch != 0 && !queue.counts),
+            has_link_credit: settings.has_link_credit,
             exclusive: settings.exclusive,
             is_active: !settings.tag.as_bytes().is_empty(),
             is_changed: false,

@@ -1,5 +1,6 @@
 //! Settling deliveries: sends acknowledgements, rejections and requeues to the shards.
 
+use bytes::Bytes;
 use warren_protocol::ReplyCode;
 
 use super::holders::HolderState;
@@ -10,7 +11,7 @@ use crate::endpoint::Endpoint;
 use crate::endpoint::context::StepContext;
 use crate::exception::Exception;
 use crate::ids::{MessageId, Token};
-use crate::shard::input::{Input, Settle, Verdict};
+use crate::shard::input::{Annotate, Input, Settle, Verdict};
 
 /// Waits until settlements are committed in the logs of their shards.
 #[derive(Debug)]
@@ -65,6 +66,23 @@ impl Endpoint {
         self.settles.add(holding.shard, settle, cx.work);
         if holding.detached && holding.outstanding == 0 {
             self.holders.remove(entry.holder);
+        }
+    }
+
+    /// Adds headers to a delivery that is about to be requeued or rejected. A stream ignores them.
+    pub(crate) fn annotate(&mut self, entry: &Unacked, headers: Bytes, work: &mut Work) {
+        if let Some(holding) = self
+            .holders
+            .get(entry.holder)
+            .filter(|it| it.stream.is_none())
+        {
+            let annotate = Annotate {
+                queue: holding.queue,
+                holder: self.holder(entry.holder),
+                message: entry.message,
+                headers,
+            };
+            self.request(holding.shard, Input::Annotate(Box::new(annotate)), work);
         }
     }
 

@@ -57,6 +57,10 @@ pub(crate) struct Cursor {
     source: Source,
     unwritten_bytes: u64,
     tracking: Option<Tracking>,
+    /// The deliveries that the client allows, if the consumer has link credit.
+    credit: u32,
+    /// The offset from which a recall reads its one page.
+    recall_from: Option<u64>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -111,6 +115,8 @@ impl Consumers {
             filter: filter.map(Arc::new),
             source: Source::Nearest,
             unwritten_bytes: 0,
+            credit: 0,
+            recall_from: None,
             tracking: name.clone().map(|name| Tracking {
                 name,
                 stored: 0,
@@ -161,6 +167,32 @@ impl Endpoint {
             cursor.phase = Phase::Reading;
             self.stream_changed(number);
         }
+    }
+
+    /// A recall replaces the read in flight with one that does not wait at the end of the stream.
+    pub(super) fn set_stream_credit(&mut self, number: u32, credit: u32, recalls: bool) {
+        if let Some(cursor) = self.cursor(number) {
+            cursor.credit = credit;
+            if recalls {
+                (cursor.awaited, cursor.source) = (None, Source::LeaderNow);
+                cursor.recall_from = Some(cursor.position.offset);
+            }
+        }
+        self.stream_changed(number);
+    }
+
+    /// Whether this token belongs to the read of a recall.
+    pub(crate) fn is_stream_recall(&mut self, number: u32, token: Token) -> bool {
+        self.cursor(number)
+            .is_some_and(|it| it.recall_from.is_some() && it.awaited == Some(token))
+    }
+
+    /// Stops reading after the page of a recall. Returns whether the stream may have more messages.
+    pub(crate) fn end_stream_recall(&mut self, number: u32) -> bool {
+        self.cursor(number).is_some_and(|cursor| {
+            cursor.credit = 0;
+            cursor.recall_from.take() != Some(cursor.position.offset)
+        })
     }
 
     /// Drops the pages that still arrive for the consumer.
@@ -291,10 +323,11 @@ impl Endpoint {
 
 fn next_read(holding: &HolderState, window: Window) -> Option<Read> {
     let cursor = holding.stream.as_deref()?;
-    let free_prefetch = holding.prefetch.saturating_sub(holding.outstanding);
-    let messages = free_prefetch
-        .min(window.messages)
-        .saturating_sub(holding.window);
+    let allowed = match holding.has_link_credit {
+        true => cursor.credit,
+        false => holding.prefetch.saturating_sub(holding.outstanding),
+    };
+    let messages = allowed.min(window.messages).saturating_sub(holding.window);
     let may_read = cursor.phase == Phase::Reading && cursor.awaited.is_none();
     (may_read && messages > 0 && cursor.unwritten_bytes < window.bytes).then(|| Read {
         from: cursor.position,

@@ -6,6 +6,7 @@
 //! - messages that need no acknowledgement are not here, but have used up their tags.
 
 use std::collections::VecDeque;
+use std::ops::RangeInclusive;
 
 use crate::ids::MessageId;
 
@@ -83,6 +84,28 @@ impl UnackedTable {
         self.outstanding -= 1;
         self.compact();
         Some(taken)
+    }
+
+    /// Removes and returns the oldest delivery with one of these tags.
+    #[inline]
+    pub(crate) fn take_first_in(&mut self, tags: RangeInclusive<u64>) -> Option<Unacked> {
+        let from = match self.entries.front()?.tag >= *tags.start() {
+            true => 0,
+            false => self.entries.partition_point(|it| it.tag < *tags.start()),
+        };
+        let mut within = self
+            .entries
+            .range(from..)
+            .take_while(|it| it.tag <= *tags.end());
+        let tag = within.find(|it| it.outstanding)?.tag;
+        self.take(tag)
+    }
+
+    /// Removes all deliveries of this holder.
+    pub(crate) fn remove_holder(&mut self, holder: u32) {
+        self.entries
+            .retain(|it| it.outstanding && it.holder != holder);
+        self.outstanding = self.entries.len();
     }
 
     /// Removes all deliveries up to and including `tag`, oldest first. Tag 0 means all deliveries.

@@ -364,6 +364,7 @@ impl Channel {
             Mode::Transaction(transaction) => (0, transaction.messages, transaction.settles()),
         };
         ChannelInfo {
+            link: None,
             number: self.number,
             incarnation: self.producer.incarnation,
             confirm: matches!(self.mode, Mode::Confirm(_)),

@@ -14,7 +14,6 @@ use super::ConnectionState;
 use super::flow::{is_request, publishes};
 use crate::client::{Lifecycle as _, Phase};
 use crate::endpoint::context::StepContext;
-use crate::operations::limits;
 use crate::session::Session;
 use crate::session::channel::remote_lookup::named_queue;
 use crate::session::channel::table::ChannelSlot;
@@ -255,11 +254,7 @@ impl Session {
             );
             return Err(Fault::new(ReplyCode::NotAllowed, text).of((20, 10)));
         }
-        let of = (&*self.conn.endpoint.principal.user, self.conn.endpoint.id);
-        let open = self.channels.iter().count() as u64;
-        let checked = limits::check_channel(cx.env.topology, of, open);
-        let limit = self.conn.options.channel_limit.as_ref();
-        let checked = checked.and_then(|()| limit.map(|it| it.acquire()).transpose());
+        let checked = self.conn.admit_channel(self.channels.iter().count(), cx);
         let permit = checked.map_err(|refusal| Fault::from(refusal).of((20, 10)))?;
         self.conn.endpoint.counters().channels_opened += 1;
         let incarnation = self.conn.incarnation();

@@ -146,7 +146,7 @@ impl Session {
         self.conn.wire.cancel_notify = capability("consumer_cancel_notify");
         self.conn.wire.blocked_notify = capability("connection.blocked");
         let chosen = Mechanism::from_name(start_ok.mechanism.as_bytes());
-        let Some(mechanism) = offered(&self.conn).find(|it| Some(*it) == chosen) else {
+        let Some(mechanism) = self.conn.mechanisms().find(|it| Some(*it) == chosen) else {
             let text = format!("unknown authentication mechanism '{}'", start_ok.mechanism);
             return Err(Fault::new(ReplyCode::CommandInvalid, text).of((10, 11)));
         };
@@ -258,14 +258,9 @@ impl Session {
     }
 }
 
-/// The mechanisms that this client may choose from.
-fn offered(conn: &ConnectionState) -> impl Iterator<Item = Mechanism> {
-    let all = conn.options.mechanisms.iter().copied();
-    all.filter(|it| conn.endpoint.peer.tls || *it != Mechanism::External)
-}
-
 fn write_start(conn: &mut ConnectionState) {
-    let mechanisms = offered(conn)
+    let mechanisms = conn
+        .mechanisms()
         .map(Mechanism::name)
         .collect::<Vec<_>>()
         .join(" ");

@@ -380,8 +380,9 @@ impl Forwarding {
                 break;
             }
             let (queue, id) = (letter.queue, letter.message.0);
-            let dead = source.slots.get(queue).and_then(|slot| slot.queue.dead());
-            let Some(message) = dead.and_then(|dead| dead.messages.get(id)) else {
+            let slot = source.slots.get(queue);
+            let message = slot.and_then(|slot| slot.queue.dead()?.messages.get(id));
+            let Some((slot, message)) = slot.zip(message) else {
                 upto = number;
                 continue;
             };
@@ -419,7 +420,7 @@ impl Forwarding {
                 number,
                 queues: letter.to.clone(),
                 head: letter.head.clone(),
-                message,
+                message: slot.queue.annotated(id, message),
             });
         }
         (letters, upto)

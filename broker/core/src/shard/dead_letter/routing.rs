@@ -233,7 +233,7 @@ impl Forwarding {
             was_dead_letter: message.was_dead_letter(),
             targets: Arc::clone(targets),
             looked_up: self.lookups.finished(queue, id),
-            message: bytes,
+            message: slot.queue.annotated(id, bytes),
         }));
         true
     }

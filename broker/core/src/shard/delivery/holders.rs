@@ -7,13 +7,14 @@
 
 use std::collections::VecDeque;
 
-use crate::ids::Holder;
+use crate::ids::{Holder, Token};
 use crate::shard::backlog::Parked;
 use crate::shard::effect::Delivered;
 use crate::shard::input::Attach;
 use crate::shard::small_map::SmallMap;
 
 use super::consumer_timeout::OwnTimeout;
+use super::drain::Stall;
 
 /// The number of messages of any size for which length limits assume that a consumer has credit.
 /// RabbitMQ passes as many to a channel before the channel has written any.
@@ -77,6 +78,8 @@ pub(crate) struct Holders {
     pub(super) delayed: u32,
     /// The number of all parked consumers.
     pub(super) parked: u32,
+    /// The slots of the consumers whose drains are unanswered.
+    pub(super) drains: Vec<(u32, Holder, Token)>,
 }
 
 /// The result of choosing a single active consumer.
@@ -290,6 +293,7 @@ impl Holders {
             return false;
         };
         self.consumers -= 1;
+        self.drains.retain(|it| it.0 != slot);
         self.delayed -= u32::from(consumer.parked == Some(Parked::Delayed));
         self.parked -= u32::from(consumer.parked.is_some());
         self.active = self.active.filter(|active| *active != slot);
@@ -398,6 +402,29 @@ impl Holders {
         consumer.window_messages = consumer.window_messages.saturating_add(u64::from(messages));
         consumer.window_bytes = consumer.window_bytes.saturating_add(bytes);
         self.join_ring(slot);
+    }
+
+    /// Returns `None` if the slot has no consumer.
+    pub(super) fn stall(&self, slot: u32) -> Option<Stall> {
+        let state = self.state(slot)?;
+        Some(match state.consumer.as_ref()? {
+            it if !it.has_credit(state.held) => Stall::NoCredit,
+            it if it.parked.is_some() => Stall::Parked,
+            it if it.in_ring => Stall::NoMessage,
+            _ => Stall::Inactive,
+        })
+    }
+
+    /// Sets the number of messages that a consumer may receive to zero.
+    pub(super) fn take_credit(&mut self, slot: u32) {
+        if let Some(consumer) = self.state_mut(slot).and_then(|it| it.consumer.as_mut()) {
+            consumer.window_messages = 0;
+            if std::mem::take(&mut consumer.in_ring) {
+                for ring in &mut self.rings {
+                    ring.slots.retain(|other| *other != slot);
+                }
+            }
+        }
     }
 
     /// Records that `count` of the holder's messages were settled or requeued.

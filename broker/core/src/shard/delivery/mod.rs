@@ -20,6 +20,7 @@ mod claims;
 mod consumer_timeout;
 mod dead_letter;
 mod delayed_retry;
+mod drain;
 mod eviction;
 mod holders;
 mod max_length;
@@ -151,6 +152,8 @@ pub(crate) struct Delivery {
     pub(crate) is_deferred: bool,
     /// `drop-head` has kept messages for a consumer, so the length needs another check.
     pub(crate) has_postponed: bool,
+    /// The number of annotations that are proposed and not applied. Redeliveries wait for them.
+    pub(crate) annotating: u32,
     reserve_ahead: u64,
     /// The newest proposed reservation, which is the id below which messages may be delivered.
     reserving: u64,
@@ -282,6 +285,7 @@ impl Delivery {
             && self.levels.is_empty()
             && self.purges.is_empty()
             && self.doomed == 0
+            && self.annotating == 0
             && self.exempt_from.is_none()
             && self.due.is_none()
             && self.settles.is_empty()
@@ -386,6 +390,9 @@ impl Delivery {
             || self.serve_consumers(queue, serve, &mut parking, context);
         if !waits {
             self.end_ttl_exemption(queue);
+        }
+        if !self.holders.drains.is_empty() {
+            self.answer_drains(queue, waits, context);
         }
     }
 
@@ -522,6 +529,9 @@ impl Delivery {
             if !requeued && serve.logged && !self.is_reserved(id, queue, context) {
                 return Next::Later;
             }
+            if self.annotating > 0 && (requeued || id < serve.suspect) {
+                return Next::Later;
+            }
             let Some(bytes) = context.bodies.get(message.place, message.len) else {
                 let (place, len) = (message.place, message.len);
                 if !context.bodies.want(queue.id.0, id, place, len) {
@@ -548,7 +558,7 @@ impl Delivery {
                         || id < serve.suspect
                         || queue.was_delivered(id, message.band),
                     delivery_count: count,
-                    message: bytes,
+                    message: queue.annotated(id, bytes),
                 },
                 requeued,
             };

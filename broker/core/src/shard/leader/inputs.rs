@@ -74,24 +74,11 @@ impl Shard {
                 token,
             } => self.handle_close((queue, if_unused, if_empty), (requester, token), context),
             Input::Attach(attach) => self.attach(&attach, context),
-            Input::Detach {
-                queue,
-                holder,
-                token,
-            } => {
-                self.detach(queue, holder, context);
-                let session = holder.session;
-                context.effects.push(Effect::Detached { session, token });
-            }
-            Input::RemoveHolder { queue, holder } => {
-                self.on_holder_removed(queue, holder, true, context);
-            }
-            Input::Credit {
-                queue,
-                holder,
-                messages,
-                bytes,
-            } => self.with_delivery(queue, |delivery| delivery.credit(holder, messages, bytes)),
+            Input::Detach { .. }
+            | Input::RemoveHolder { .. }
+            | Input::Credit { .. }
+            | Input::Drain { .. } => self.handle_holder_input(&input, context),
+            Input::Annotate(input) => self.request_annotation(&input, context),
             Input::Settle(settle) => self.handle_settle(&settle, context),
             Input::SettleBarrier { session, token } => self.await_settles(session, token, context),
             Input::Get {
@@ -129,6 +116,53 @@ impl Shard {
             Input::Claim(claim) => self.handle_claim(claim, context),
             Input::Mqtt(input) => self.leader.mqtt.push(*input),
             Input::Stream(input) => self.handle_stream_request(*input, false, context),
+        }
+    }
+
+    #[inline]
+    fn handle_holder_input(&mut self, input: &Input, context: &mut Context<'_, Effect>) {
+        match *input {
+            Input::Detach {
+                queue,
+                holder,
+                token,
+            } => {
+                self.detach(queue, holder, context);
+                let session = holder.session;
+                context.effects.push(Effect::Detached { session, token });
+            }
+            Input::RemoveHolder { queue, holder } => {
+                self.on_holder_removed(queue, holder, true, context);
+            }
+            Input::Credit {
+                queue,
+                holder,
+                messages,
+                bytes,
+            } => self.with_delivery(queue, |delivery| delivery.credit(holder, messages, bytes)),
+            Input::Drain {
+                queue,
+                holder,
+                token,
+            } => self.drain(queue, holder, token, context),
+            _ => {}
+        }
+    }
+
+    fn drain(
+        &mut self,
+        queue: QueueId,
+        holder: Holder,
+        token: Token,
+        context: &mut Context<'_, Effect>,
+    ) {
+        if let Some(at) = self.slots.find(queue)
+            && let Some(delivery) = self.slots.at_mut(at).and_then(|it| it.delivery.as_mut())
+            && delivery.drain(holder, token)
+        {
+            self.leader.activate(at, delivery);
+        } else {
+            answer(holder.session, token, Reply::NoQueue, context);
         }
     }
 

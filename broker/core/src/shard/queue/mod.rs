@@ -8,6 +8,7 @@
 //!
 //! Only the leader knows which consumer holds a message (`crate::shard::delivery`).
 
+pub(crate) mod annotations;
 pub(crate) mod blocks;
 pub(crate) mod dead;
 pub(crate) mod deduplication;
@@ -29,6 +30,7 @@ use crate::definitions::{DeadLetterTarget, QueueOptions};
 use crate::ids::{Holder, QueueId};
 use crate::message::{self, MessageParts};
 
+use annotations::Annotations;
 use blocks::Blocks;
 use dead::{DeadMessages, DeathReason};
 use deduplication::DeduplicationCache;
@@ -147,6 +149,7 @@ struct QueueExtras {
     stream: Option<Box<Stream>>,
     /// The keys of an MQTT store, once it has had any.
     store: Option<Box<Store>>,
+    annotations: Option<Box<Annotations>>,
 }
 
 impl Queue {
@@ -312,7 +315,7 @@ impl Queue {
             && extras.counted_from == 0;
         let has_dead = extras.dead.messages.len() > 0 || !extras.dead.former.is_empty();
         let is_empty = is_empty && !has_dead && extras.delivery_marks.is_empty();
-        let is_empty = is_empty && extras.store.is_none();
+        let is_empty = is_empty && extras.store.is_none() && extras.annotations.is_none();
         if is_empty && extras.dedup_cache.is_empty() && !extras.dropped && extras.stream.is_none() {
             self.extras = None;
         }
@@ -543,6 +546,7 @@ impl Queue {
             return;
         }
         let message = self.change_extras(|extras| extras.dead.remove(id));
+        self.forget_annotations(id..=id);
         if let Some(message) = message {
             bodies.release(message.place, message.len);
         }
@@ -564,6 +568,7 @@ impl Queue {
                     !message.is_routed()
                 });
             });
+            self.forget_annotations(0..=u64::MAX);
         }
     }
 
@@ -608,13 +613,14 @@ impl Queue {
                 on_removed(*ids.start());
             }
         } else {
-            self.messages.remove_range(ids, |id, message| {
+            self.messages.remove_range(ids.clone(), |id, message| {
                 self.bytes -= message.body_len();
                 bodies.release(message.place, message.len);
                 on_removed(id);
                 true
             });
         }
+        self.forget_annotations(ids);
         self.expires &= self.messages.len() > 0;
         self.has_levels &= self.messages.len() > 0;
     }
@@ -631,6 +637,7 @@ impl Queue {
             bodies.release(message.place, message.len);
         }
         self.messages = Blocks::default();
+        self.forget_annotations(0..=u64::MAX);
         self.bytes = 0;
         if let Some(stream) = self.stream_mut() {
             stream.trim(u64::MAX, bodies);

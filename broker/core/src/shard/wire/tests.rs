@@ -327,6 +327,28 @@ fn bytes(write: impl FnOnce(&mut SendBuffer)) -> Bytes {
 }
 
 #[test]
+fn drain_and_annotation_round_trip() {
+    let (queue, holder, token) = (QUEUE, HOLDER, TOKEN);
+    for input in [
+        Input::Drain {
+            queue,
+            holder,
+            token,
+        },
+        Input::Annotate(Box::new(Annotate {
+            queue,
+            holder,
+            message: MessageId(3),
+            headers: Bytes::from_static(b"headers"),
+        })),
+    ] {
+        let mut out = Vec::new();
+        put_of_holder(&input, &mut out);
+        assert_eq!(decode_input(&out.into()).ok(), Some(input));
+    }
+}
+
+#[test]
 fn inputs_round_trip_and_truncated_ones_are_refused() {
     for input in inputs()
         .into_iter()

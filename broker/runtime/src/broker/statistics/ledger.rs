@@ -23,7 +23,8 @@ use super::QueueDiscards;
 use super::history::{Figure, Pending, Series};
 use super::protocols::{ProtocolLabel, ProtocolTotals};
 use super::report::{
-    ById, Channel, Churn, Connection, Consumer, Counters, SocketCounts, Target, Tls, VhostTotals,
+    ById, Channel, Churn, Connection, Consumer, Counters, Link, SocketCounts, Target, Tls,
+    VhostTotals,
 };
 use super::table::Table;
 
@@ -369,6 +370,17 @@ fn channel(info: &ChannelInfo, before: Option<Channel>) -> Channel {
         unconfirmed: info.messages_unconfirmed,
         messages_uncommitted: info.messages_uncommitted,
         acks_uncommitted: info.acks_uncommitted as u64,
+        link: info.link.as_deref().map(|link| {
+            Box::new(Link {
+                session: link.session.into(),
+                handle: link.handle,
+                name: link.name.to_string(),
+                address: link.address.to_string(),
+                is_incoming: link.is_incoming,
+                delivery_count: link.delivery_count,
+                credit: link.credit,
+            })
+        }),
         ..before.unwrap_or_default()
     }
 }

@@ -9,6 +9,7 @@ use warren_config::protocols::OptionalProtocol::{Mqtt, Stomp, WebMqtt, WebStomp}
 pub enum ProtocolLabel {
     /// This includes the HTTP and gRPC APIs.
     Amqp091,
+    Amqp10,
     Mqtt310,
     Mqtt311,
     Mqtt50,
@@ -16,8 +17,9 @@ pub enum ProtocolLabel {
 }
 
 impl ProtocolLabel {
-    pub const ALL: [Self; 5] = [
+    pub const ALL: [Self; 6] = [
         Self::Amqp091,
+        Self::Amqp10,
         Self::Mqtt310,
         Self::Mqtt311,
         Self::Mqtt50,
@@ -27,6 +29,7 @@ impl ProtocolLabel {
     /// The label of a connection with this protocol, such as `Web MQTT 5.0`.
     pub fn of(protocol_name: &str) -> Self {
         match protocol_name.trim_start_matches("Web ").split_once(' ') {
+            Some(("AMQP", "1-0")) => Self::Amqp10,
             Some(("MQTT", "3.1.0")) => Self::Mqtt310,
             Some(("MQTT", "3.1.1")) => Self::Mqtt311,
             Some(("MQTT", _)) => Self::Mqtt50,
@@ -38,6 +41,7 @@ impl ProtocolLabel {
     pub fn name(self) -> &'static str {
         match self {
             Self::Amqp091 => "amqp091",
+            Self::Amqp10 => "amqp10",
             Self::Mqtt310 => "mqtt310",
             Self::Mqtt311 => "mqtt311",
             Self::Mqtt50 => "mqtt50",
@@ -47,7 +51,7 @@ impl ProtocolLabel {
 
     pub fn is_enabled(self, config: &Config) -> bool {
         let transports = match self {
-            Self::Amqp091 => return true,
+            Self::Amqp091 | Self::Amqp10 => return true,
             Self::Mqtt310 | Self::Mqtt311 | Self::Mqtt50 => [Mqtt, WebMqtt],
             Self::Stomp => [Stomp, WebStomp],
         };

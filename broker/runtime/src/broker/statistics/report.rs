@@ -570,6 +570,15 @@ impl Connection {
         name.ok()??.as_long_str()
     }
 
+    /// The container id of an AMQP 1.0 client. Other clients have none.
+    pub fn container_id(&self) -> Option<&[u8]> {
+        self.other_protocol
+            .as_ref()
+            .filter(|it| it.ends_with("AMQP 1-0"))?;
+        let id = Table::from_raw(&self.client_properties).get(b"container_id");
+        id.ok()??.as_long_str()
+    }
+
     /// RabbitMQ's name of one of its channels.
     pub fn channel_name(&self, channel: &Channel) -> String {
         format!("{} ({})", self.name, channel.number)
@@ -647,6 +656,27 @@ pub struct Channel {
     /// When it was opened or last had message traffic, in seconds since 1970. 0 is unknown.
     #[prost(uint64, tag = "14")]
     pub used_at: u64,
+    #[prost(message, optional, boxed, tag = "16")]
+    pub link: Option<Box<Link>>,
+}
+
+/// The AMQP 1.0 link that a channel stands for. See [`warren_broker_core::client::LinkInfo`].
+#[derive(Clone, PartialEq, Message)]
+pub struct Link {
+    #[prost(uint32, tag = "1")]
+    pub session: u32,
+    #[prost(uint32, tag = "2")]
+    pub handle: u32,
+    #[prost(string, tag = "3")]
+    pub name: String,
+    #[prost(string, tag = "4")]
+    pub address: String,
+    #[prost(bool, tag = "5")]
+    pub is_incoming: bool,
+    #[prost(uint32, tag = "6")]
+    pub delivery_count: u32,
+    #[prost(uint32, tag = "7")]
+    pub credit: u32,
 }
 
 impl Channel {

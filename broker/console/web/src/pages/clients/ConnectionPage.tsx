@@ -16,6 +16,7 @@ import { LocalTable } from "~/components/tables/LocalTable";
 import { formatBytes, formatCount, formatTime } from "~/lib/format";
 import { CHANNEL_COLUMNS } from "./ChannelsPage";
 import { CloseConnectionsDialog } from "./CloseConnectionsDialog";
+import { LinksCard } from "./LinksCard";
 
 export function ConnectionPage({ name }: { name: string }) {
   const query = useQuery(
@@ -61,6 +62,7 @@ export function ConnectionPage({ name }: { name: string }) {
                 />
               </Card>
             </Charts>
+            {connection.protocol.endsWith("AMQP 1-0") && <LinksCard connection={name} />}
             <Card title="Channels">
               <Loaded query={channels}>
                 {(rows) => (

@@ -1,0 +1,246 @@
+//! The protocol headers, SASL and `open`. As in RabbitMQ, a client cannot skip SASL.
+
+use std::sync::Arc;
+
+use warren_protocol::amqp10::frame::{self, AMQP_HEADER, Frame, SASL_HEADER};
+use warren_protocol::amqp10::sasl::{self, Sasl};
+use warren_protocol::amqp10::{Map, Open, Performative, Symbols, Writer, condition};
+
+use super::Amqp10Session;
+use super::fault::Stop;
+use super::management::table;
+use crate::auth::sasl::Mechanism;
+use crate::auth::{Login, LoginError};
+use crate::client::{
+    Details, EntryError, EntryRefusal, LOGIN_BYTES_MAX, Lifecycle as _, Proof, RABBITMQ_VERSION,
+};
+use crate::endpoint::context::StepContext;
+
+const CAPABILITIES: Symbols<'_> = Symbols::of(&["LINK_PAIR_V1_0", "ANONYMOUS-RELAY"]);
+/// Caps `frame_max`, because the memory budget does not cover an incomplete frame.
+const FRAME_BYTES_MAX: u32 = 128 * 1024;
+/// The shortest interval between the server's heartbeats.
+const HEARTBEAT_MILLIS_MIN: u64 = 50;
+
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+enum Expected {
+    #[default]
+    SaslHeader,
+    Init,
+    Response(Mechanism),
+    AmqpHeader,
+    Open,
+}
+
+#[derive(Default)]
+pub(super) struct Handshake {
+    expected: Expected,
+    mechanism: &'static str,
+    /// The client's idle timeout in milliseconds, or 0.
+    idle_timeout: u32,
+}
+
+impl Amqp10Session {
+    /// The largest frame that the server accepts on an open connection.
+    pub(super) fn frame_max(&self) -> u32 {
+        self.client.options.frame_max.min(FRAME_BYTES_MAX)
+    }
+
+    pub(super) fn channel_max(&self) -> u16 {
+        self.client.options.session_max.saturating_sub(1)
+    }
+
+    fn handshake(&mut self) -> &mut Handshake {
+        self.handshake.get_or_insert_default()
+    }
+
+    /// Handles one header or frame, and returns its size.
+    pub(super) fn take_handshake(
+        &mut self,
+        input: &[u8],
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<usize, Stop> {
+        let expected = self.handshake().expected;
+        if matches!(expected, Expected::SaslHeader | Expected::AmqpHeader) {
+            self.take_header(*input.first_chunk().ok_or(Stop::Wait)?)?;
+            return Ok(SASL_HEADER.len());
+        }
+        let (frame, size) = frame::parse(input, LOGIN_BYTES_MAX as u32)?.ok_or(Stop::Wait)?;
+        if expected != Expected::Open {
+            self.take_sasl(frame, cx)?;
+        } else if !frame.body.is_empty() {
+            let (Performative::Open(open), _) = Performative::parse(frame.body)? else {
+                return Err(Stop::connection(
+                    condition::ILLEGAL_STATE,
+                    "expected an open frame",
+                ));
+            };
+            self.take_open(&open, cx)?;
+        }
+        Ok(size)
+    }
+
+    fn take_header(&mut self, header: [u8; 8]) -> Result<(), Stop> {
+        let (own, next) = match self.handshake().expected {
+            Expected::SaslHeader => (SASL_HEADER, Expected::Init),
+            _ => (AMQP_HEADER, Expected::Open),
+        };
+        self.client.out().extend_from_slice(own);
+        if header != *own {
+            let text = "unexpected protocol header; an AMQP 1.0 client must begin with SASL";
+            return Err(Stop::connection(condition::NOT_ALLOWED, text));
+        }
+        self.handshake().expected = next;
+        if next == Expected::Init {
+            let names = Vec::from_iter(self.client.mechanisms().map(Mechanism::name));
+            let mechanisms = Symbols::of(&names);
+            frame::encode_sasl(self.client.out(), &sasl::Mechanisms { mechanisms });
+        }
+        Ok(())
+    }
+
+    fn take_sasl(&mut self, frame: Frame<'_>, cx: &mut StepContext<'_, '_>) -> Result<(), Stop> {
+        let refused = |text| Stop::connection(condition::UNAUTHORIZED_ACCESS, text);
+        let (mechanism, response) = match (self.handshake().expected, Sasl::parse(frame.body)?) {
+            (Expected::Init, Sasl::Init(init)) => {
+                let chosen = self
+                    .client
+                    .mechanisms()
+                    .find(|it| it.name() == init.mechanism.0);
+                let chosen = chosen.ok_or_else(|| refused("the SASL mechanism was not offered"))?;
+                (chosen, init.initial_response)
+            }
+            (Expected::Response(chosen), Sasl::Response(it)) => (chosen, Some(it.response)),
+            _ => return Err(refused("unexpected SASL frame")),
+        };
+        self.handshake().mechanism = mechanism.name();
+        let proof = match (mechanism, response) {
+            (Mechanism::External, _) => Proof::Certificate,
+            (Mechanism::Anonymous, _) => Proof::Anonymous,
+            (_, Some(response)) => {
+                let credentials = mechanism.credentials(response)?;
+                Proof::Password(Login {
+                    user: String::from_utf8_lossy(credentials.user).into_owned(),
+                    password: credentials.password.to_vec(),
+                })
+            }
+            (_, None) => {
+                self.handshake().expected = Expected::Response(mechanism);
+                frame::encode_sasl(self.client.out(), &sasl::Challenge::default());
+                return Ok(());
+            }
+        };
+        self.log_in(proof, cx);
+        Ok(())
+    }
+
+    pub(super) fn answer_login(
+        &mut self,
+        result: Result<(), LoginError>,
+        cx: &mut StepContext<'_, '_>,
+    ) {
+        self.write_sasl_outcome(match result {
+            Ok(()) => sasl::code::OK,
+            Err(error) if error.is_temporary() => sasl::code::SYS_TEMP,
+            Err(_) => sasl::code::AUTH,
+        });
+        self.handshake().expected = Expected::AmqpHeader;
+        if result.is_err() {
+            self.finish(cx);
+        }
+    }
+
+    fn write_sasl_outcome(&mut self, code: u8) {
+        frame::encode_sasl(
+            self.client.out(),
+            &sasl::Outcome {
+                code,
+                additional_data: None,
+            },
+        );
+    }
+
+    fn take_open(&mut self, open: &Open<'_>, cx: &mut StepContext<'_, '_>) -> Result<(), Stop> {
+        let frame_max = open.max_frame_size.unwrap_or(u32::MAX);
+        if frame_max < frame::SIZE_MIN {
+            let text = format!("max-frame-size ({frame_max}) is below {}", frame::SIZE_MIN);
+            return Err(Stop::connection(condition::FRAME_SIZE_TOO_SMALL, text));
+        }
+        self.client.wire.frame_max = frame_max;
+        self.handshake().idle_timeout = open.idle_time_out.unwrap_or(0);
+        let properties = table::read_convertible(open.properties.unwrap_or_default());
+        let details = Details {
+            version: "1-0",
+            mechanism: self.handshake().mechanism,
+            client_properties: properties
+                .with("container_id", open.container_id)
+                .to_bytes()
+                .into(),
+            client_id: None,
+        };
+        let default = Arc::clone(&self.client.options.default_vhost);
+        let vhost = open.hostname.and_then(|it| it.strip_prefix("vhost:"));
+        self.enter(vhost.unwrap_or(&default), details, cx)
+            .map_err(refusal)
+    }
+
+    pub(super) fn write_open(&mut self, cx: &StepContext<'_, '_>) {
+        let options = Arc::clone(&self.client.options);
+        let silence_max = u32::from(options.heartbeat) * 1000;
+        let interval = match self.handshake.take().map_or(0, |it| it.idle_timeout) {
+            0 => 0,
+            timeout => u64::from(timeout / 2).max(HEARTBEAT_MILLIS_MIN),
+        };
+        self.client
+            .heartbeat
+            .start(interval, silence_max.into(), cx.now);
+        let properties = Writer::collect(|writer| {
+            writer.map(|map| {
+                map.symbol("node").string(&*options.node_name);
+                map.symbol("cluster_name").string(&*options.cluster_name);
+                map.symbol("platform")
+                    .string(format!("Warren {}", options.version));
+                map.symbol("product").string("RabbitMQ");
+                map.symbol("version").string(RABBITMQ_VERSION);
+                if !self.client.is_open() {
+                    // Without this, Qpid JMS reports success before it reads the close frame.
+                    map.symbol("amqp:connection-establishment-failed")
+                        .bool(true);
+                }
+            });
+        });
+        let open = Open {
+            container_id: &options.cluster_name,
+            max_frame_size: Some(self.frame_max()),
+            channel_max: Some(self.channel_max()),
+            // The specification recommends announcing half of the real limit.
+            idle_time_out: Some(silence_max / 2),
+            offered_capabilities: CAPABILITIES,
+            properties: Map::parse(&properties),
+            ..Open::default()
+        };
+        frame::encode(self.client.out(), 0, &open);
+    }
+
+    /// Ends a failed handshake. Returns whether the client can read a `close` frame.
+    pub(super) fn prepare_close(&mut self, cx: &StepContext<'_, '_>) -> bool {
+        match self.handshake.as_ref().map(|it| it.expected) {
+            Some(Expected::Open) => self.write_open(cx),
+            Some(Expected::Init | Expected::Response(_)) => {
+                self.write_sasl_outcome(sasl::code::AUTH);
+            }
+            Some(Expected::SaslHeader | Expected::AmqpHeader) | None => {}
+        }
+        self.handshake.is_none()
+    }
+}
+
+fn refusal(EntryError { reason, error }: EntryError) -> Stop {
+    let condition = match reason {
+        EntryRefusal::NoVhost => condition::NOT_FOUND,
+        EntryRefusal::NotAllowed => condition::UNAUTHORIZED_ACCESS,
+        EntryRefusal::Limit => condition::RESOURCE_LIMIT_EXCEEDED,
+        EntryRefusal::NotUpgraded => condition::NOT_ALLOWED,
+    };
+    Stop::connection(condition, error.text)
+}

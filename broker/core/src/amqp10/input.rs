@@ -1,0 +1,76 @@
+//! Splits the input into frames, and passes each to its session or link.
+
+use warren_protocol::amqp10::frame::{self, Frame};
+use warren_protocol::amqp10::{
+    Attach, Begin, Detach, Disposition, Fields, Flow, Transfer, condition, descriptor,
+};
+
+use super::Amqp10Session;
+use super::fault::Stop;
+use crate::client::Lifecycle as _;
+use crate::endpoint::context::StepContext;
+
+impl Amqp10Session {
+    /// Returns the number of bytes consumed.
+    pub(super) fn take_frames(&mut self, input: &[u8], cx: &mut StepContext<'_, '_>) -> usize {
+        let mut at = 0;
+        while at < input.len() && self.may_read(cx) {
+            let taken = match self.handshake {
+                Some(_) => self.take_handshake(&input[at..], cx),
+                None => self.take_frame(&input[at..], cx),
+            };
+            match taken {
+                Ok(size) => at += size,
+                Err(Stop::Wait) => break,
+                Err(Stop::Link(fault) | Stop::Session(fault) | Stop::Connection(fault)) => {
+                    self.close(&fault, cx);
+                }
+            }
+        }
+        at
+    }
+
+    #[inline]
+    fn take_frame(&mut self, input: &[u8], cx: &mut StepContext<'_, '_>) -> Result<usize, Stop> {
+        let Some((frame, size)) = frame::parse(input, self.frame_max())? else {
+            return Err(Stop::Wait);
+        };
+        if !frame.body.is_empty() {
+            match self.dispatch(frame, cx) {
+                Err(Stop::Session(fault)) => self.end_session(frame.channel, Some(&fault), cx),
+                other => other?,
+            }
+        }
+        Ok(size)
+    }
+
+    #[inline]
+    fn dispatch(&mut self, frame: Frame<'_>, cx: &mut StepContext<'_, '_>) -> Result<(), Stop> {
+        let (code, fields, payload) = Fields::parse(frame.body)?;
+        let channel = frame.channel;
+        match code {
+            descriptor::BEGIN => self.begin_session(channel, &Begin::from_fields(fields)?, cx),
+            descriptor::END => self.take_end(channel, cx),
+            descriptor::CLOSE => {
+                // The client would not read further deliveries.
+                self.sessions.iter_mut().for_each(|it| it.remote_window = 0);
+                self.begin_drain(cx);
+                Ok(())
+            }
+            _ if self.sessions.require(channel)?.is_ending => Ok(()),
+            descriptor::TRANSFER => {
+                self.take_transfer(channel, &Transfer::from_fields(fields)?, payload, cx)
+            }
+            descriptor::DISPOSITION => {
+                self.take_disposition(channel, &Disposition::from_fields(fields)?, cx)
+            }
+            descriptor::FLOW => self.take_flow(channel, &Flow::from_fields(fields)?),
+            descriptor::ATTACH => self.take_attach(channel, &Attach::from_fields(fields)?, cx),
+            descriptor::DETACH => self.take_detach(channel, &Detach::from_fields(fields)?, cx),
+            _ => {
+                let text = format!("unexpected frame with the descriptor {code:#x}");
+                Err(Stop::connection(condition::ILLEGAL_STATE, text))
+            }
+        }
+    }
+}

@@ -1,0 +1,189 @@
+//! Finds or creates the queue or exchange that a new link names, and checks the permission for it.
+
+use std::borrow::Cow;
+
+use warren_protocol::FieldTable;
+use warren_protocol::amqp10::{Source, Target, condition};
+
+use super::Amqp10Session;
+use super::address::{self, Address};
+use super::fault::Stop;
+use super::publish::Destination;
+use crate::auth::access::{Access, Resource};
+use crate::client::{Need, Started};
+use crate::definitions::{Bind, DeclareQueue, DestinationKind};
+use crate::dispatch::reply_address;
+use crate::endpoint::context::StepContext;
+use crate::exception::Exception;
+use crate::operations::{Answer, Operation};
+
+/// The start of a dynamic queue's name. Permissions that were written for RabbitMQ rely on it.
+const DYNAMIC_PREFIX: &str = "amq.dyn";
+
+/// The progress of an `attach` frame, which is handled again after each of its operations.
+#[derive(Default)]
+pub(super) struct Setup {
+    pub(super) results: Vec<Result<Answer, Exception>>,
+    pub(super) own_queue: Option<Box<[u8]>>,
+}
+
+impl Amqp10Session {
+    pub(super) fn resolve_target(
+        &mut self,
+        target: &Target<'_>,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<Destination, Stop> {
+        let (address, durable) = match target.address {
+            _ if target.dynamic => {
+                let name = self.create_own_queue(DYNAMIC_PREFIX, cx)?;
+                return Ok(Destination::Queue {
+                    name: name.into(),
+                    checked: None,
+                });
+            }
+            None => return Ok(Destination::Anonymous),
+            Some(address::MANAGEMENT) => return Ok(Destination::Management(None)),
+            Some(text) => (
+                Address::parse(text).ok_or_else(|| invalid(text))?,
+                target.durable,
+            ),
+        };
+        let bytes = |text: &Cow<'_, str>| Box::from(text.as_bytes());
+        let (exchange, key) = match &address {
+            Address::Exchange(exchange, key) => (exchange.as_bytes(), key.as_ref()),
+            Address::Queue(name) | Address::DeclaredQueue(name) => (&[][..], Some(name)),
+        };
+        let need = Need::Resource(Access::Write, Resource::Exchange(exchange));
+        Stop::wait_unless(self.client.may_start_request(&[need], cx))?;
+        self.client.check(need, cx)?;
+        let vhost = cx.vhost(&self.client.endpoint, exchange)?;
+        vhost.exchange_to_publish(exchange)?;
+        let is_queue = |key: &&Cow<'_, str>| {
+            exchange.is_empty() && !reply_address::is_reply_address(key.as_bytes())
+        };
+        let Some(name) = key.filter(is_queue).map(bytes) else {
+            return Ok(Destination::Exchange {
+                name: exchange.into(),
+                key: key.map(bytes),
+            });
+        };
+        Stop::wait_unless(self.client.may_find_queue(&name, cx))?;
+        if matches!(address, Address::DeclaredQueue(_)) {
+            self.declare_if_missing(&name, durable, cx)?;
+        }
+        vhost.require_queue(&name)?;
+        Ok(Destination::Queue {
+            name,
+            checked: None,
+        })
+    }
+
+    /// Returns the name of the queue to consume from.
+    pub(super) fn resolve_source(
+        &mut self,
+        source: &Source<'_>,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<Vec<u8>, Stop> {
+        if source.dynamic {
+            return self.create_own_queue(DYNAMIC_PREFIX, cx);
+        }
+        let text = source.address.unwrap_or_default();
+        match (Address::parse_v2(text), Address::parse_v1(text)) {
+            (Some(Address::Queue(name)), _) | (_, Some(Address::Queue(name))) => {
+                Ok(name.as_bytes().to_vec())
+            }
+            (_, Some(Address::DeclaredQueue(name))) => {
+                Stop::wait_unless(self.client.may_find_queue(name.as_bytes(), cx))?;
+                self.declare_if_missing(name.as_bytes(), source.durable, cx)?;
+                Ok(name.as_bytes().to_vec())
+            }
+            (_, Some(Address::Exchange(..))) if source.durable > Some(0) => {
+                let text = "durable subscriptions are not supported; bind a durable queue instead";
+                Err(Stop::link(condition::NOT_IMPLEMENTED, text))
+            }
+            (_, Some(Address::Exchange(exchange, Some(key)))) => {
+                let name = self.create_own_queue("amq.gen", cx)?;
+                let bind = Bind {
+                    source: exchange.as_bytes().to_vec(),
+                    destination: name.clone(),
+                    destination_kind: DestinationKind::Queue,
+                    routing_key: key.as_bytes().to_vec(),
+                    arguments: FieldTable::new(),
+                };
+                self.run_once(1, Operation::Bind(bind), cx)?;
+                Ok(name)
+            }
+            _ => Err(invalid(text)),
+        }
+    }
+
+    fn declare_if_missing(
+        &mut self,
+        name: &[u8],
+        durability: Option<u32>,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<(), Stop> {
+        if cx.vhost(&self.client.endpoint, b"")?.queue(name).is_none() {
+            self.run_once(
+                0,
+                declaration(name, durability > Some(0), FieldTable::new()),
+                cx,
+            )?;
+        }
+        Ok(())
+    }
+
+    fn create_own_queue(
+        &mut self,
+        prefix: &str,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<Vec<u8>, Stop> {
+        let arguments = FieldTable::new().with("x-name-prefix", prefix);
+        let answer = self.run_once(0, declaration(b"", false, arguments), cx)?;
+        let Answer::QueueDeclared { name, .. } = answer else {
+            return Err(Stop::link(
+                condition::INTERNAL_ERROR,
+                "the queue was not declared",
+            ));
+        };
+        self.setup.get_or_insert_default().own_queue = Some(name[..].into());
+        Ok(name)
+    }
+
+    /// Returns the result of the frame's operation number `step`, and starts it if necessary.
+    fn run_once(
+        &mut self,
+        step: usize,
+        operation: Operation,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<Answer, Stop> {
+        let results = &mut self.setup.get_or_insert_default().results;
+        if results.len() == step && self.client.may_start_request(&[], cx) {
+            match self.client.start(operation, 0, cx) {
+                Started::Done(result) => results.push(result),
+                Started::Waiting(token) => self.awaited = Some(token),
+            }
+        }
+        Ok(results.get(step).ok_or(Stop::Wait)?.clone()?)
+    }
+}
+
+/// An empty name declares an exclusive queue with a generated name.
+fn declaration(name: &[u8], durable: bool, arguments: FieldTable) -> Operation {
+    Operation::DeclareQueue(DeclareQueue {
+        name: name.to_vec(),
+        passive: false,
+        durable,
+        exclusive: name.is_empty(),
+        auto_delete: false,
+        arguments,
+    })
+}
+
+fn invalid(address: &str) -> Stop {
+    let text = format!(
+        "expected the address /queues/NAME, or /exchanges/NAME/KEY for a target, with \
+         percent-encoded parts of at most 255 bytes, but got '{address}'"
+    );
+    Stop::link(condition::INVALID_FIELD, text)
+}

@@ -1,0 +1,157 @@
+//! Credit, drains, windows and outcomes of consumers.
+
+use super::*;
+use crate::dispatch::reply_address::parse_address;
+
+#[test]
+fn drain_is_answered_after_the_last_delivery_for_each_queue_type() {
+    for kind in ["classic", "quorum", "stream"] {
+        // The drain needs several rounds with this window.
+        let mut rig = Rig::with(|it| it.world.endpoint_options().window.messages = 2);
+        rig.request("PUT /queues/new", &[("x-queue-type", kind)]);
+        rig.fill("/queues/new", "abcde");
+        assert_eq!(rig.allow(1, 1, false), ["a"], "{kind}");
+        assert_eq!(rig.settle(1, 1, DeliveryState::Accepted), NOTHING);
+        assert_eq!(rig.allow(1, 2, true), ["b", "drained 2"], "{kind}");
+        assert_eq!(
+            rig.allow(1, 9, true),
+            ["c", "d", "e", "drained 9"],
+            "{kind}"
+        );
+        assert_eq!(rig.transfer(0, &data(b"f")), ["accepted 6-6"]);
+        assert_eq!(rig.allow(1, 11, false), ["f"], "{kind}");
+        assert_eq!(rig.allow(1, 11, true), ["drained 11"], "{kind}");
+    }
+}
+
+#[test]
+fn reduced_credit_returns_messages_in_flight_even_on_a_settled_link() {
+    let mut rig = Rig::new();
+    rig.fill("/queues/q1", "abc");
+    let snd_settle_mode = Some(settle_mode::SETTLED);
+    rig.send(
+        &Attach {
+            snd_settle_mode,
+            ..receiver(2, "/queues/q1")
+        },
+        &[],
+    );
+    rig.world.hold = true;
+    rig.allow(2, 3, false);
+    rig.allow(2, 1, false);
+    assert_eq!(rig.release(), ["a"]);
+    assert_eq!(rig.allow(1, 9, false), ["b", "c"]);
+    assert_eq!(rig.detach(2), ["detach"]);
+}
+
+#[test]
+fn session_window_suspends_a_message_and_its_drain() {
+    let (mut rig, long) = (Rig::with(|it| it.window = 2), "x".repeat(1000));
+    rig.fill("/queues/q1", "");
+    rig.transfer(0, &data(long.as_bytes()));
+    rig.transfer(0, &data(b"b"));
+    assert_eq!(rig.allow(1, 5, true), ["more", "more"]);
+    let window = |incoming_window| Flow {
+        incoming_window,
+        ..Flow::default()
+    };
+    assert_eq!(rig.send(&window(3), &[]), [long]);
+    assert_eq!(rig.send(&window(4), &[]), ["b", "drained 5"]);
+}
+
+#[test]
+fn disposition_spans_billions_of_ids_across_their_wrap() {
+    let mut rig = Rig::new();
+    let session = rig
+        .world
+        .typed::<Amqp10Session>(0)
+        .sessions
+        .get_mut(0)
+        .unwrap();
+    session.next_delivery += u64::from(u32::MAX);
+    rig.fill("/queues/q1", "abc");
+    rig.allow(1, 3, false);
+    rig.settle(3_000_000_000, 0, DeliveryState::Accepted);
+    rig.receiver(2, "/queues/q1");
+    rig.allow(2, 9, false);
+    assert_eq!(rig.detach(1), ["detach", "c"]);
+    assert_eq!(
+        rig.settle(2, 1, DeliveryState::Accepted),
+        ["end invalid-field"]
+    );
+}
+
+#[test]
+fn modified_annotations_follow_a_message_through_a_requeue_and_dead_lettering() {
+    let mut rig = Rig::new();
+    rig.request(
+        "PUT /queues/new",
+        &[
+            ("x-dead-letter-exchange", ""),
+            ("x-dead-letter-routing-key", "q2"),
+        ],
+    );
+    rig.fill("/queues/new", "a");
+    rig.receiver(2, "/queues/q2");
+    rig.allow(1, 9, false);
+    rig.allow(2, 9, false);
+    for (id, key, undeliverable_here) in [(1, "x-first", false), (2, "x-second", true)] {
+        let map = Writer::collect(|it| _ = it.map(|map| _ = map.symbol(key).string("why")));
+        let modified = Modified {
+            delivery_failed: true,
+            undeliverable_here,
+            message_annotations: Map::parse(&map),
+        };
+        assert_eq!(rig.settle(id, id, DeliveryState::Modified(modified)), ["a"]);
+        for key in ["x-first", key] {
+            assert_eq!(rig.last().annotations.get(key), Some(Value::String(b"why")));
+        }
+    }
+}
+
+#[test]
+fn message_above_the_receivers_limit_stays_in_its_queue() {
+    let mut rig = Rig::new();
+    rig.fill("/queues/q1", "a");
+    rig.send(
+        &Attach {
+            max_message_size: Some(3),
+            ..receiver(2, "/queues/q1")
+        },
+        &[],
+    );
+    assert_eq!(rig.allow(2, 1, false), ["detach message-size-exceeded"]);
+    assert_eq!(rig.allow(1, 1, false), ["a"]);
+}
+
+#[test]
+fn dynamic_source_receives_replies_until_it_is_detached() {
+    for (capability, has_queue) in [
+        (["temporary-queue"], true),
+        (["rabbitmq:volatile-queue"], false),
+    ] {
+        let (mut rig, capabilities) = (Rig::new(), Symbols::of(&capability));
+        let source = Some(Source {
+            dynamic: true,
+            capabilities,
+            ..Source::default()
+        });
+        rig.send(
+            &Attach {
+                source,
+                ..receiver(1, "")
+            },
+            &[],
+        );
+        let reply = addressed(&rig.address, "", &data(b"a"));
+        if let Some(address) = parse_address(&rig.address.as_bytes()["/queues/".len()..]) {
+            rig.world.enlist(address.within("/", PROTOCOLS_SINCE));
+        }
+        rig.sender(0, "");
+        assert_eq!(rig.transfer(0, &reply), ["accepted 0-0"]);
+        assert_eq!(rig.allow(1, 2, true), ["a", "drained 2"]);
+        assert_eq!(rig.has_queue("amq.dyn-"), has_queue);
+        rig.detach(1);
+        assert!(!rig.has_queue("amq.dyn-"));
+    }
+}

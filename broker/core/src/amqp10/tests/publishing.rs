@@ -1,0 +1,164 @@
+//! Outcomes, addresses, partial messages and flow control of publishers.
+
+use warren_protocol::FieldTable;
+
+use super::*;
+use crate::definitions::{ApplyTo, PolicyKey, PolicyKind, PolicyRow};
+
+#[test]
+fn outcomes_wait_for_storage_share_a_frame_and_precede_the_close() {
+    let mut rig = Rig::new();
+    assert_eq!(rig.sender(0, "/queues/q1"), ["attach", "credit 128"]);
+    rig.sender(1, "/queues/q3");
+    rig.world.hold = true;
+    let mut out = BytesMut::new();
+    for delivery_id in [u32::MAX, 0, 1, 2] {
+        let head = frame::TransferHead {
+            channel: 0,
+            handle: delivery_id % 2,
+            delivery_id,
+            settled: false,
+        };
+        head.encode_message(&mut out, &data(b"a"), 512);
+    }
+    frame::encode(&mut out, 0, &Close::default());
+    assert_eq!(rig.bytes(&out), NOTHING);
+    assert_eq!(
+        rig.release(),
+        ["accepted 0-2", "accepted 4294967295-4294967295", "close"]
+    );
+}
+
+#[test]
+fn link_without_a_target_gets_one_outcome_per_address() {
+    let mut rig = Rig::new();
+    rig.request(
+        "PUT /queues/full",
+        &[("x-max-length", "0"), ("x-overflow", "reject-publish")],
+    );
+    rig.sender(0, "");
+    for (to, outcome) in [
+        ("/queues/q%31", "accepted 1-1"),
+        ("/queues/none", "released 2-2"),
+        ("/queues/full", "rejected 3-3"),
+        ("/exchanges/none", "rejected 4-4"),
+        ("q1", "rejected 5-5"),
+        ("/exchanges/amq.topic/a", "released 6-6"),
+    ] {
+        assert_eq!(rig.transfer(0, &addressed(to, "", &data(b"a"))), [outcome]);
+    }
+}
+
+#[test]
+fn version_1_addresses_declare_bind_and_route_by_subject() {
+    let mut rig = Rig::new();
+    assert_eq!(rig.sender(2, "/queue/a%2Fb")[0], "attach");
+    assert!(rig.has_queue("a/b"));
+    rig.receiver(1, "/topic/news.*");
+    rig.sender(0, "/exchange/amq.topic");
+    rig.transfer(0, &addressed("", "news.uk", &data(b"a")));
+    assert_eq!(rig.allow(1, 1, false), ["a"]);
+    rig.detach(1);
+    assert_eq!(
+        rig.receiver(1, "/exchange/none/a"),
+        ["refusal", "detach not-found"]
+    );
+    assert!(!rig.has_queue("amq.gen"));
+}
+
+#[test]
+fn partial_message_can_be_aborted_wait_for_the_lease_or_exceed_the_limit() {
+    let mut rig = Rig::with(|it| it.world.endpoint_options().max_message_size = 20);
+    rig.fill("/queues/q1", "");
+    let (message, last) = (data(b"whole"), Transfer::default());
+    let first = Transfer {
+        delivery_id: Some(0),
+        more: true,
+        ..last
+    };
+    rig.send(&first, b"junk");
+    rig.send(
+        &Transfer {
+            aborted: true,
+            ..last
+        },
+        &[],
+    );
+    rig.send(&first, &message[..7]);
+    let lease = std::mem::replace(&mut rig.world.definitions_valid_until, rig.world.now);
+    assert_eq!(rig.send(&last, &message[7..]), NOTHING);
+    rig.world.definitions_valid_until = lease;
+    rig.world.wait_ms(50);
+    assert_eq!(rig.bytes(&[]), ["accepted 0-0"]);
+    assert_eq!(rig.allow(1, 9, false), ["whole"]);
+    rig.send(&first, &[0; 15]);
+    assert_eq!(rig.send(&first, &[0; 15]), ["detach message-size-exceeded"]);
+    assert_eq!(
+        rig.world
+            .typed::<Amqp10Session>(0)
+            .client
+            .buffered
+            .content_bytes,
+        0
+    );
+}
+
+#[test]
+fn alarm_closes_the_window_while_settlements_still_arrive() {
+    let mut rig = Rig::new();
+    rig.fill("/queues/q1", "a");
+    rig.allow(1, 1, false);
+    assert_eq!(
+        rig.event(Event::Blocked(Some("low on memory".into()))),
+        ["window closed"]
+    );
+    assert_eq!(rig.transfer(0, &data(b"in flight")), ["accepted 1-1"]);
+    rig.settle(0, 0, DeliveryState::Released);
+    assert_eq!(rig.allow(1, 2, false), ["a"]);
+    assert_eq!(rig.sender(2, "/queues/q2"), ["attach", "credit 0"]);
+    assert_eq!(
+        rig.event(Event::Blocked(None)),
+        ["window open", "credit 128"]
+    );
+}
+
+#[test]
+fn full_queue_stops_only_its_own_link() {
+    let mut rig = Rig::new();
+    let definition = FieldTable::new()
+        .with("max-length", 1)
+        .with("overflow", "slow-publish");
+    let row = PolicyRow {
+        pattern: "^slow$".to_owned(),
+        apply_to: ApplyTo::Queues,
+        priority: 0,
+        definition,
+    };
+    let key = PolicyKey {
+        vhost: "/",
+        kind: PolicyKind::User,
+        name: "slow",
+    };
+    rig.world.put(key.encode(), row.encode());
+    rig.request("PUT /queues/slow", &[]);
+    rig.sender(0, "/queues/slow");
+    rig.sender(1, "/queues/q1");
+    for (handle, grants) in [(0, 0), (1, 1)] {
+        let frames = (0..128).flat_map(|_| rig.transfer(handle, &data(b"a")));
+        assert_eq!(frames.filter(|it| it.starts_with("credit")).count(), grants);
+    }
+    rig.request("DELETE /queues/slow/messages", &[]);
+    rig.world.wait_ms(50);
+    assert_eq!(rig.bytes(frame::HEARTBEAT), ["credit 1"]);
+}
+
+#[test]
+fn deleted_queue_detaches_its_links() {
+    let mut rig = Rig::new();
+    rig.fill("/queues/q1", "a");
+    assert!(
+        rig.request("DELETE /queues/q1", &[])
+            .contains(&"detach resource-deleted".into())
+    );
+    assert_eq!(rig.transfer(0, &data(b"a")), ["detach resource-deleted"]);
+}
