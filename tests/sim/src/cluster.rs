@@ -49,6 +49,7 @@ mod policy;
 mod restore;
 mod run_options;
 mod shrink;
+mod socket;
 mod staged;
 mod streams;
 mod watch;

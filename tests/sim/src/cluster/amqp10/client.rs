@@ -14,7 +14,7 @@ use warren_protocol::amqp10::{
 };
 
 use crate::cluster::Cluster;
-use crate::cluster::mqtt::socket::Socket;
+use crate::cluster::socket::Socket;
 use crate::rng::Rng;
 use crate::run_options::any;
 

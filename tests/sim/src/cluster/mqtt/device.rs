@@ -9,8 +9,8 @@ use warren_protocol::mqtt::{
 };
 
 use super::ledger::{Arrivals, Fate, Ledger, Message};
-use super::socket::Socket;
 use crate::cluster::Cluster;
+use crate::cluster::socket::Socket;
 use crate::rng::Rng;
 use crate::run_options::any;
 

@@ -5,7 +5,6 @@
 
 mod device;
 mod ledger;
-mod socket;
 mod stomp;
 
 use warren_broker_core::definitions::mqtt::SHARED_PREFIX;

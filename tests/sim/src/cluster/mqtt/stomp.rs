@@ -11,8 +11,8 @@ use warren_protocol::stomp::{Head, Version, number, written_frame_bytes};
 
 use super::Unmet;
 use super::ledger::Fate;
-use super::socket::Socket;
 use crate::cluster::Cluster;
+use crate::cluster::socket::Socket;
 use crate::rng::Rng;
 use crate::run_options::any;
 

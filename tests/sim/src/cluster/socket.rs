@@ -1,8 +1,9 @@
-//! A simulated socket between an MQTT or STOMP client and its session on a node.
+//! A simulated socket between an AMQP 1.0, MQTT or STOMP client and its session on a node.
 
 use std::sync::Arc;
 
 use bytes::BytesMut;
+use warren_broker_core::amqp10::Amqp10Session;
 use warren_broker_core::ids::SessionId;
 use warren_broker_core::mqtt::MqttSession;
 use warren_broker_core::protocol::Protocol;
@@ -32,6 +33,7 @@ impl Socket {
             host.node
                 .as_mut()?
                 .open_client(now, seed, protocol, |client| match protocol {
+                    Protocol::Amqp10 => Amqp10Session::boxed(client),
                     Protocol::Stomp => Box::new(StompSession::new(client, Arc::default())),
                     _ => Box::new(MqttSession::new(client, Arc::default())),
                 });
