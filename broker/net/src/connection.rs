@@ -24,9 +24,9 @@ use tokio::time::Sleep;
 use warren_broker_core::client::{ClientSession, State};
 use warren_broker_core::dispatch::work::{Item, Work};
 use warren_broker_core::endpoint::Env;
-use warren_broker_core::endpoint::event::Event;
+use warren_broker_core::endpoint::event::{Event, STOP_TEXT};
 use warren_broker_core::session::AmqpSession;
-use warren_cluster::Receipt;
+use warren_cluster::{Receipt, warn_throttled};
 use warren_cluster_core::ids::Instant;
 
 use crate::busy_poll::BusyPoll;
@@ -61,6 +61,9 @@ const TLS_TURN_READ_BYTES: usize = READ_BYTES / 4 * 3;
 /// updates a row on every node whose statistics are in use, and most connections of a large node
 /// only exchange heartbeats.
 const HEARTBEATS_PER_REPORT: u64 = 16;
+/// A connection keeps no buffers between turns until it has read and written this often. Most
+/// devices are idle after subscribing, and thousands of them connect before any timer is due.
+const FIRST_TRANSFERS: u64 = 16;
 
 /// One client's connection, from accept to close.
 pub struct Connection<S = AmqpSession> {
@@ -199,9 +202,10 @@ impl<S: ClientSession> Connection<S> {
     }
 
     /// Notices a client that disconnects while its login is being checked, so that its permit is
-    /// freed.
+    /// freed. A client that has sent further packets is kept, because they may be messages.
     fn detect_disconnect(&mut self, cx: &mut Context<'_>) {
-        let is_checked = self.permit.is_some() && !self.session.is_finished();
+        let is_checked =
+            self.permit.is_some() && !self.session.is_finished() && self.leftover.is_empty();
         let stream = self.stream.as_ref().filter(|_| is_checked);
         let mut next = [0];
         let tcp = stream.and_then(Socket::tcp);
@@ -399,7 +403,17 @@ impl<S: ClientSession> Connection<S> {
         }
         self.with_env(S::handle_timeout);
         self.submit_work();
+        self.trim();
         Progress::Some
+    }
+
+    /// Frees spare memory.
+    #[cold]
+    fn trim(&mut self) {
+        self.events.shrink_to_fit();
+        self.work.items.shrink_to_fit();
+        self.leftover.shrink_to_fit();
+        self.mailbox.trim();
     }
 
     /// Ends all output, and releases the session's resources, such as its unacknowledged messages.
@@ -475,6 +489,12 @@ impl<S: ClientSession> Connection<S> {
         };
         let error = info.failure.as_deref().or(framing);
         tracing::debug!(%address, port, user = %info.user, lost, error, "connection ended");
+        if let Some(error) = error.filter(|it| !it.ends_with(STOP_TEXT)) {
+            let (protocol, user) = (info.protocol.name(), &*info.user);
+            let client_id = info.client_id.as_deref();
+            warn_throttled!("connection closed by the server",
+                %address, port, protocol, user, client_id, error);
+        }
     }
 
     /// Reads, handles events and timers, and writes. Returns whether any of that did work.
@@ -546,6 +566,9 @@ impl<S: ClientSession + Unpin> Future for Connection<S> {
             {
                 return yield_turn(cx);
             } else if this.mailbox.sleep(cx.waker()) {
+                if this.counts.reads + this.counts.writes < FIRST_TRANSFERS {
+                    this.trim();
+                }
                 return Poll::Pending;
             }
             let read_limit = match this.stream {

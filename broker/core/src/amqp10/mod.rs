@@ -216,7 +216,7 @@ impl Handler for Amqp10Session {
         match cause {
             Cause::Stream { channel } => self.fail_link(channel, &error.into(), cx),
             Cause::Forced => {
-                let text = format!("Connection forced: \"{}\"", error.text);
+                let text = format!("Connection forced: {}", error.text);
                 self.close(&Fault::new(condition::CONNECTION_FORCED, text), cx);
             }
             Cause::Publish | Cause::Other => self.close(&error.into(), cx),

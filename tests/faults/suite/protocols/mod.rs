@@ -1,6 +1,7 @@
 //! Tests of AMQP 1.0, MQTT and STOMP with real nodes. Other tests also use their clients.
 
 pub(crate) mod amqp10;
+mod diagnosis;
 mod external;
 mod failover;
 mod loads;
@@ -20,6 +21,7 @@ use crate::transient_objects::Trio;
 
 pub(crate) const TESTS: crate::Tests = crate::Tests {
     gate: crate::tests![
+        diagnosis::protocols_log_errors_and_list_no_session_stores,
         failover::protocols_keep_their_state_when_a_node_is_killed,
         loads::protocols_carry_checked_loads,
     ],
