@@ -87,6 +87,8 @@ pub struct Config {
     /// AMQP connections begin with a load balancer's PROXY header, which names the client.
     pub proxy_protocol: bool,
     pub mechanisms: Vec<Mechanism>,
+    /// True while `auth_mechanisms` is unset.
+    pub amqp10_adds_anonymous: bool,
     pub certificate_login: CertificateLogin,
 
     pub protocols: protocols::Protocols,
@@ -152,6 +154,7 @@ impl Default for Config {
                 set.unwrap_or_else(|cause| panic!("invalid default of {}: {cause}", key.name));
             }
         }
+        config.amqp10_adds_anonymous = true;
         config
     }
 }
@@ -191,6 +194,7 @@ impl Config {
             ssl_handshake_timeout: 0,
             proxy_protocol: false,
             mechanisms: Vec::new(),
+            amqp10_adds_anonymous: false,
             certificate_login: Default::default(),
             protocols: Default::default(),
             anonymous: Default::default(),

@@ -192,8 +192,11 @@ pub(super) const LOGIN_SECTION: Section = Section {
     keys: &[
         key("auth_mechanisms")
             .list()
-            .default("PLAIN,AMQPLAIN,ANONYMOUS")
-            .about("The allowed SASL mechanisms. `EXTERNAL` authenticates by client certificate.")
+            .default("PLAIN,AMQPLAIN")
+            .about(
+                "The allowed SASL mechanisms. `EXTERNAL` authenticates by client certificate. \
+                 While this key is unset, AMQP 1.0 also offers `ANONYMOUS`.",
+            )
             .sets(|c, v| {
                 let all = [
                     Mechanism::Plain,
@@ -203,6 +206,7 @@ pub(super) const LOGIN_SECTION: Section = Section {
                 ];
                 let notes = ("auth_mechanisms", &mut c.notes);
                 let allowed = supported_items(v, &all.map(|it| (it.name(), it)), notes);
+                c.amqp10_adds_anonymous = false;
                 put(allowed, &mut c.mechanisms)
             }),
         key("ssl_cert_login_from")

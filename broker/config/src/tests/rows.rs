@@ -74,7 +74,12 @@ fn released_keys_and_variables_are_applied_without_a_warning() {
 fn released_defaults_are_unchanged() {
     for Released { key, default, .. } in released() {
         if let Some(default) = default {
-            assert_eq!(with(key, default), Config::default(), "{key}");
+            // An explicit list also binds AMQP 1.0, which 0.3.0 did not serve.
+            let expected = Config {
+                amqp10_adds_anonymous: key != "auth_mechanisms",
+                ..Config::default()
+            };
+            assert_eq!(with(key, default), expected, "{key}");
         }
     }
 }

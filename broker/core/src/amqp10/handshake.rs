@@ -50,6 +50,14 @@ impl Amqp10Session {
         self.client.options.session_max.saturating_sub(1)
     }
 
+    fn mechanisms(&self) -> Vec<Mechanism> {
+        let mut all = Vec::from_iter(self.client.mechanisms());
+        if self.client.options.amqp10_adds_anonymous && !all.contains(&Mechanism::Anonymous) {
+            all.push(Mechanism::Anonymous);
+        }
+        all
+    }
+
     fn handshake(&mut self) -> &mut Handshake {
         self.handshake.get_or_insert_default()
     }
@@ -92,7 +100,7 @@ impl Amqp10Session {
         }
         self.handshake().expected = next;
         if next == Expected::Init {
-            let names = Vec::from_iter(self.client.mechanisms().map(Mechanism::name));
+            let names = Vec::from_iter(self.mechanisms().into_iter().map(Mechanism::name));
             let mechanisms = Symbols::of(&names);
             frame::encode_sasl(self.client.out(), &sasl::Mechanisms { mechanisms });
         }
@@ -104,8 +112,8 @@ impl Amqp10Session {
         let (mechanism, response) = match (self.handshake().expected, Sasl::parse(frame.body)?) {
             (Expected::Init, Sasl::Init(init)) => {
                 let chosen = self
-                    .client
                     .mechanisms()
+                    .into_iter()
                     .find(|it| it.name() == init.mechanism.0);
                 let chosen = chosen.ok_or_else(|| refused("the SASL mechanism was not offered"))?;
                 (chosen, init.initial_response)

@@ -25,7 +25,7 @@ pub struct Credentials<'a> {
 
 impl Mechanism {
     /// The mechanisms that the server offers by default.
-    pub const DEFAULT: [Self; 3] = [Self::Plain, Self::AmqPlain, Self::Anonymous];
+    pub const DEFAULT: [Self; 2] = [Self::Plain, Self::AmqPlain];
 
     #[must_use]
     pub fn from_name(name: &[u8]) -> Option<Self> {

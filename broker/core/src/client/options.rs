@@ -66,6 +66,8 @@ pub struct SessionOptions {
     pub channel_limit: Option<Arc<ChannelLimit>>,
     /// The SASL mechanisms that the server offers.
     pub mechanisms: Vec<Mechanism>,
+    /// AMQP 1.0 offers `ANONYMOUS` even if `mechanisms` lacks it.
+    pub amqp10_adds_anonymous: bool,
     /// Verifies logins. Without one, each session verifies its own login.
     pub authenticator: Option<Arc<dyn Authenticator>>,
 }
@@ -98,6 +100,7 @@ impl Default for SessionOptions {
             server_properties: OnceLock::new(),
             loopback_users: vec!["guest".to_owned()],
             mechanisms: Mechanism::DEFAULT.into(),
+            amqp10_adds_anonymous: true,
             anonymous_login: Some(Login {
                 user: "guest".to_owned(),
                 password: b"guest".to_vec(),

@@ -76,6 +76,7 @@ fn session_options(config: &Config, cluster_name: &str, limits: Limits) -> Sessi
         anonymous_login: config.anonymous_login(),
         channel_limit: config.limits.channels.map(ChannelLimit::new),
         mechanisms: config.mechanisms.clone(),
+        amqp10_adds_anonymous: config.amqp10_adds_anonymous,
         version: env!("CARGO_PKG_VERSION").into(),
         ..defaults
     }

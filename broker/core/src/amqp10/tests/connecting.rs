@@ -108,3 +108,20 @@ fn silent_client_is_disconnected() {
     rig.world.wait_ms(61_000);
     assert_eq!(rig.bytes(&[]), ["close resource-limit-exceeded"]);
 }
+
+#[test]
+fn configured_mechanisms_can_exclude_anonymous() {
+    for (is_unset, outcome) in [(true, "sasl 0"), (false, "sasl 1")] {
+        let mut rig = Rig::unconnected();
+        rig.world.options.amqp10_adds_anonymous = is_unset;
+        rig.client = rig.world.accept_with(Protocol::Amqp10, Amqp10Session::new);
+        let mut out = BytesMut::from(&frame::SASL_HEADER[..]);
+        let init = sasl::Init {
+            mechanism: Symbol("ANONYMOUS"),
+            initial_response: None,
+            hostname: None,
+        };
+        frame::encode_sasl(&mut out, &init);
+        assert_eq!(rig.bytes(&out), [outcome]);
+    }
+}

@@ -68,7 +68,7 @@ fn connection_start_reports_both_rabbitmq_and_warren() {
             .iter()
             .all(|(_, value)| value.as_bool() == Some(true))
     );
-    assert_eq!(start.mechanisms, LongStr::from("PLAIN AMQPLAIN ANONYMOUS"));
+    assert_eq!(start.mechanisms, LongStr::from("PLAIN AMQPLAIN"));
     assert_eq!(start.locales, LongStr::from("en_US"));
 }
 
