@@ -80,8 +80,8 @@ WORKDIR /var/lib/warren
 VOLUME /var/lib/warren
 # AMQP, HTTP, metrics, other nodes.
 EXPOSE 5672 15672 15692 25672
-# MQTT, Web STOMP, Web MQTT and STOMP, which are closed unless WARREN_PROTOCOLS enables them.
-EXPOSE 1883 15674 15675 61613
+# MQTT, three WebSocket ports and STOMP, which are closed unless WARREN_PROTOCOLS enables them.
+EXPOSE 1883 15674 15675 15678 61613
 STOPSIGNAL SIGTERM
 HEALTHCHECK --interval=10s --timeout=3s --start-period=2m --retries=3 \
     CMD ["/usr/local/bin/warren", "health", "--ready"]

@@ -19,7 +19,7 @@ EVERYTHING = (
     "--api-versions=monitoring.coreos.com/v1",
     "--set=autoscaling.enabled=true,tls.allowPlaintext=true,service.type=LoadBalancer,service.nodePorts.amqps=30671",
     "--set=backup.s3.url=s3://bucket/prefix,backup.s3.existingSecret=s3,backup.s3.endpoint=http://127.0.0.1:1",
-    "--set=protocols={mqtt,stomp,web-mqtt,web-stomp}",
+    "--set=protocols={mqtt,stomp,web-mqtt,web-stomp,web-amqp}",
     "--set=backup.messages=true,backup.encryptionSecret=backup",
     "--set=priorityClassName=high,nodeSelector.disk=ssd,imagePullSecrets[0].name=registry,podLabels.team=a",
     "--set=ingress.enabled=true,ingress.host=warren.example.com,ingress.className=edge,ingress.tlsSecret=edge",

@@ -15,7 +15,7 @@ from tools import DEPLOY, run
 pytestmark = pytest.mark.long
 
 RATE = 30
-WEBSOCKETS = {"WEB_MQTT": "mqtt", "WEB_STOMP": "v12.stomp"}
+WEBSOCKETS = {"WEB_MQTT": "mqtt", "WEB_STOMP": "v12.stomp", "WEB_AMQP": "amqp"}
 
 
 @dataclass
@@ -49,7 +49,7 @@ def gateway(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Gateway]
             "WARREN_MANAGEMENT_TRUSTED_PROXIES": "127.0.0.1",
             "WARREN_MANAGEMENT_SSL_PORT": str(https),
             "WARREN_MANAGEMENT_SSL_CERTFILE": str(pem),
-            "WARREN_PROTOCOLS": "web-mqtt,web-stomp",
+            "WARREN_PROTOCOLS": "web-mqtt,web-stomp,web-amqp",
         }
         for protocol in WEBSOCKETS:
             settings |= {f"WARREN_{protocol}_{kind}_PORT": str(free_port()) for kind in ("TCP", "SSL")}

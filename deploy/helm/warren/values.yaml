@@ -88,7 +88,8 @@ resources:
     memory: 1Gi
 
 # The protocols to serve in addition to AMQP. With tls.enabled, each has the second port:
-# mqtt (1883, 8883), stomp (61613, 61614), web-mqtt (15675, 15676) and web-stomp (15674, 15673).
+# mqtt (1883, 8883), stomp (61613, 61614), web-mqtt (15675, 15676), web-stomp (15674, 15673) and
+# web-amqp (15678, 15677).
 protocols: []
 
 service:

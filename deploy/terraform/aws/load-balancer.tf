@@ -7,6 +7,7 @@ locals {
     stomp     = { port = 61614, node_port = 31614 }
     web-mqtt  = { port = 15676, node_port = 31676 }
     web-stomp = { port = 15673, node_port = 31673 }
+    web-amqp  = { port = 15677, node_port = 31677 }
   }
   # A target group's name leaves five characters for the key, so optional ports use their numbers.
   ports = merge(
