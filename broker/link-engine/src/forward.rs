@@ -151,8 +151,7 @@ impl Route {
             headers = headers
                 .with("x-opt-shovelled-by", self.cluster.as_str())
                 .with("x-opt-shovel-type", shovel_type(shovel))
-                .with("x-opt-shovel-name", text(&spec.name))
-                .with("x-opt-shovel-vhost", &*spec.vhost);
+                .with("x-opt-shovel-name", text(&spec.name));
         }
         if shovel.adds_timestamp {
             headers = headers.with(

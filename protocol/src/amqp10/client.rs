@@ -8,8 +8,8 @@ use super::frame::{self, TransferHead};
 use super::sasl::{self, Sasl};
 use super::{
     Attach, Begin, Close, DecodeError, DeliveryState, Detach, Disposition, Error, Fields, Flow,
-    Map, Open, Performative, Role, Source, Symbol, Target, TargetKind, Transfer, Writer, condition,
-    descriptor, serial_distance, settle_mode,
+    Map, Open, Performative, Role, Source, Symbol, Symbols, Target, TargetKind, Transfer, Writer,
+    condition, descriptor, serial_distance, settle_mode,
 };
 
 /// The largest frame in either direction.
@@ -49,8 +49,8 @@ pub enum Event<'a> {
     Heartbeat,
     /// The session has begun.
     Ready,
-    /// With the filters that the broker applies.
-    Attached(u32, Option<Map<'a>>),
+    /// With the capabilities that the broker offers on the link.
+    Attached(u32, Symbols<'a>),
     Flow(u32),
     Transfer(Piece<'a>),
     /// The outcome of sent deliveries. The state is `None` if the broker has only settled them.
@@ -143,6 +143,8 @@ pub struct Client {
     /// The client must send something at least this often, unless it is 0.
     pub broker_idle_millis: u32,
     pub cluster_name: Option<String>,
+    /// The major and minor version, if the broker calls itself RabbitMQ.
+    pub rabbitmq_version: Option<(u32, u32)>,
     settings: Settings,
     phase: Phase,
     frame_max: u32,
@@ -169,6 +171,7 @@ impl Client {
         let mut client = Self {
             broker_idle_millis: 0,
             cluster_name: None,
+            rabbitmq_version: None,
             settings,
             phase: Phase::SaslHeader,
             frame_max: FRAME_BYTES_MAX,
@@ -298,6 +301,7 @@ impl Client {
             .properties
             .and_then(|it| it.get("cluster_name")?.as_str());
         self.cluster_name = name.map(str::to_owned);
+        self.rabbitmq_version = open.properties.and_then(rabbitmq_version);
         let begin = Begin {
             incoming_window: WINDOW_FRAMES,
             outgoing_window: WINDOW_FRAMES,
@@ -386,7 +390,7 @@ impl Client {
         };
         // Without a terminus, a detach with the reason follows.
         Ok(match has_terminus && !link.is_detaching {
-            true => Event::Attached(handle, attach.source.and_then(|it| it.filter)),
+            true => Event::Attached(handle, attach.offered_capabilities),
             false => Event::Handled,
         })
     }
@@ -594,6 +598,13 @@ impl Client {
         frame::encode(out, 0, &Close::default());
         self.phase = Phase::Close;
     }
+}
+
+fn rabbitmq_version(properties: Map<'_>) -> Option<(u32, u32)> {
+    let product = properties.get("product")?.as_str()?;
+    let mut parts = properties.get("version")?.as_str()?.split('.');
+    let version = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
+    product.contains("RabbitMQ").then_some(version)
 }
 
 /// Settles the received deliveries from the first id to the last.

@@ -51,6 +51,8 @@ pub(crate) enum SourceEvent {
     Unreadable(String),
     /// The consumer was not started, because the source is a stream.
     FoundStream,
+    /// The source seems to be a stream, but its broker does not say so.
+    SuspectedStream,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

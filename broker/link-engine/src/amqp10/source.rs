@@ -29,6 +29,10 @@ use crate::plan::Job;
 use crate::position::Start;
 
 const OFFSET_FILTER: &str = "rabbitmq:stream-offset-spec";
+/// Warren and RabbitMQ offer this capability only on links from streams.
+const STREAM_CAPABILITY: &str = "AMQP_FILTEX_PROP_V1_0";
+/// The oldest version of RabbitMQ that is known to offer it.
+const STREAM_CAPABILITY_SINCE: (u32, u32) = (4, 2);
 /// How long a cancelled consumer waits for the broker to confirm that it has no credit.
 const CANCEL_MILLIS: u64 = 1000;
 const TRIM_MILLIS: u64 = 2000;
@@ -52,8 +56,8 @@ pub(crate) struct Source {
     inbox: Inbox,
     body_limit: u64,
     is_paused: bool,
-    /// Whether the first delivery had the offset of a stream.
-    has_offsets: Option<bool>,
+    /// The source may be a stream that the link takes for a queue.
+    probes: bool,
 }
 
 /// Joins frames into deliveries.
@@ -159,7 +163,7 @@ impl Source {
             },
             body_limit: u64::MAX,
             is_paused: false,
-            has_offsets: None,
+            probes: false,
         }
     }
 
@@ -225,7 +229,8 @@ impl Source {
         self.is_ready() && self.consumer == Consumer::Absent
     }
 
-    pub(crate) fn consume(&mut self, job: &Job, (start, _): (Start, bool), prefetch: u16) {
+    pub(crate) fn consume(&mut self, job: &Job, (start, probes): (Start, bool), prefetch: u16) {
+        self.probes = probes;
         (self.prefetch, self.consumer) = (prefetch, Consumer::Active);
         // Only a stream needs a new link. Closing the link to a topic would end its subscription.
         if let Some(link) = self.link.take_if(|_| start != Start::Configured) {
@@ -306,9 +311,15 @@ impl Source {
                     "the broker sends more than its credit allows".to_owned(),
                 ));
             }
+            let version = self.connection.client.rabbitmq_version;
             let taken = self.connection.read(|event| {
-                if let Event::Attached(link, _) = event {
+                if let Event::Attached(link, offered) = event {
                     self.link = Some(link);
+                    if self.probes && version.is_some() && offered.contains(STREAM_CAPABILITY) {
+                        // The link gets no credit until the shovel has chosen its start.
+                        self.consumer = Consumer::Absent;
+                        return Some(SourceEvent::FoundStream);
+                    }
                 }
                 self.consumer = match (event, self.consumer) {
                     (Event::Transfer(piece), _) => return self.inbox.take(piece),
@@ -324,9 +335,13 @@ impl Source {
             let Some(event) = taken.inspect_err(|_| self.consumer = Consumer::Absent)? else {
                 return Ok(None);
             };
-            if let Some(SourceEvent::Delivered(it)) = &event {
-                self.has_offsets
-                    .get_or_insert_with(|| amqp::Source::offset_of(&it.message).is_some());
+            if let Some(SourceEvent::Delivered(it)) = &event
+                && std::mem::take(&mut self.probes)
+                && version.is_some_and(|it| it < STREAM_CAPABILITY_SINCE)
+                && amqp::Source::offset_of(&it.message).is_some()
+            {
+                // A message in a queue can have this annotation too, so it proves nothing.
+                return Ok(Some(SourceEvent::SuspectedStream));
             }
             if event.is_some() {
                 return Ok(event);
@@ -335,7 +350,7 @@ impl Source {
     }
 
     /// Grants credit. Returns true every few seconds.
-    pub(crate) fn tend(&mut self, facts: &Facts, _: bool, cx: &mut Context<'_>) -> bool {
+    pub(crate) fn tend(&mut self, _: &Facts, _: bool, cx: &mut Context<'_>) -> bool {
         if let Some(link) = self.link {
             let Connection { client, wire, .. } = &mut self.connection;
             let free = u32::from(self.prefetch).saturating_sub(self.inbox.unsettled.len() as u32);
@@ -346,11 +361,6 @@ impl Source {
         }
         if !cx.is_due(self.trim_at) {
             return false;
-        }
-        if self.has_offsets == Some(true) && !facts.reads_stream && self.uri().address.is_some() {
-            let text = "if the source is a stream, set x-stream-offset in 'src-consumer-args'; \
-                        otherwise the shovel misses messages while it is disconnected";
-            cx.notes.push(("stream", text.to_owned()));
         }
         (self.trim_at, self.inbox.buffers) = (cx.after(TRIM_MILLIS), Buffers::default());
         true

@@ -58,6 +58,16 @@ fn facts() -> Facts {
 
 /// Logs in, and leaves the response to the attach unread.
 fn log_in(connection: &mut Connection) {
+    log_in_to(connection, "4.2.5", &[]);
+}
+
+fn log_in_to(connection: &mut Connection, version: &str, capabilities: &[&str]) {
+    let properties = codec::Writer::collect(|it| {
+        it.map(|map| {
+            map.symbol("product").string("RabbitMQ");
+            map.symbol("version").string(version);
+        });
+    });
     let input = &mut connection.wire.input;
     input.extend_from_slice(frame::AMQP_HEADER);
     frame::encode(
@@ -65,12 +75,14 @@ fn log_in(connection: &mut Connection) {
         0,
         &Open {
             max_frame_size: Some(512),
+            properties: codec::Map::parse(&properties),
             ..Open::default()
         },
     );
     frame::encode(input, 0, &Begin::default());
     let attach = Attach {
         name: "0-a",
+        offered_capabilities: codec::Symbols::of(capabilities),
         handle: HANDLE,
         source: Some(codec::Source::default()),
         target: Some(TargetKind::Node(codec::Target::default())),
@@ -183,4 +195,32 @@ fn source_waits_for_memory_and_releases_deliveries_without_the_brokers_echo() {
         sent(&mut it.connection),
         ["credit 3", accepted, "credit 1", "credit 0", "Released 0-1"]
     );
+}
+
+#[test]
+fn remote_stream_is_never_read_as_a_queue() {
+    let facts = &facts();
+    let message = codec::Writer::collect(|it| {
+        it.described(codec::descriptor::MESSAGE_ANNOTATIONS)
+            .map(|map| _ = map.symbol("x-stream-offset").ulong(5));
+    });
+    let first_event = |version: &str, capabilities: &[&str]| {
+        let uri = &facts.job.source_uris()[0];
+        let mut it = Source::new(uri, ("a", &ShortString::default()), facts);
+        log_in_to(&mut it.connection, version, capabilities);
+        it.consume(&facts.job, (Start::Configured, true), 3);
+        let head = TransferHead {
+            channel: 0,
+            handle: HANDLE,
+            delivery_id: 0,
+            settled: false,
+        };
+        head.encode_message(&mut it.connection.wire.input, &message, 512);
+        it.next_event().unwrap().unwrap()
+    };
+    let stream = first_event("4.2.5", &["AMQP_FILTEX_PROP_V1_0"]);
+    assert!(matches!(stream, SourceEvent::FoundStream));
+    let (queue, unknown) = (first_event("4.2.5", &[]), first_event("4.0.9", &[]));
+    assert!(matches!(queue, SourceEvent::Delivered(_)));
+    assert!(matches!(unknown, SourceEvent::SuspectedStream));
 }

@@ -96,6 +96,12 @@ impl Link {
                         "cannot forward a message: {cause}; remove it, and then restart the link"
                     ));
                 }
+                Some(SourceEvent::SuspectedStream) => {
+                    self.discards = true;
+                    let text = "the source delivers stream offsets; if it is a stream, set \
+                                x-stream-offset in 'src-consumer-args', and otherwise use amqp091";
+                    self.halt = Some(text.to_owned());
+                }
                 Some(SourceEvent::Oversized(bytes)) => {
                     self.discards = true;
                     self.halt = Some(format!(

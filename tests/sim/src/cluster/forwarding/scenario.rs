@@ -113,11 +113,9 @@ impl Scenario {
         .with_protocols(is_shovel, rng)
     }
 
-    /// An AMQP 1.0 end declares nothing, and cannot detect a remote stream.
+    /// An AMQP 1.0 end declares nothing.
     fn with_protocols(mut self, is_shovel: bool, rng: &mut Rng) -> Self {
-        let is_known_stream = self.is_stream() && self.source_site == HOME;
-        let can_receive =
-            is_known_stream || matches!(self.source, Source::Queue | Source::Stream(Some(_)));
+        let can_receive = matches!(self.source, Source::Queue | Source::Stream(_));
         let can_send = is_shovel && self.obstacle != Obstacle::Expiring;
         self.uses_amqp10 = [can_receive, can_send].map(|it| it && rng.permille(400));
         self
