@@ -2,7 +2,7 @@
 
 use bytes::BytesMut;
 use warren_protocol::amqp10::{
-    Attach, DeliveryState, Detach, Map, Role, Source, Symbol, Symbols, Target, TargetKind,
+    Attach, DeliveryState, Detach, Map, Role, Source, Symbol, Symbols, Target, TargetKind, Value,
     condition, frame, settle_mode,
 };
 
@@ -19,6 +19,7 @@ use crate::dispatch::reply_address::{self, ReplyAddress};
 use crate::endpoint::consumer::Subscription;
 use crate::endpoint::context::StepContext;
 use crate::endpoint::short;
+use crate::message::filter;
 
 const OUTCOMES: Symbols<'_> = Symbols::of(&[
     "amqp:accepted:list",
@@ -336,13 +337,23 @@ fn check_supported(attach: &Attach<'_>) -> Result<(), Stop> {
 fn check_queue_source(source: &Source<'_>) -> Result<(), Stop> {
     let text = if source.distribution_mode == Some(Symbol("copy")) {
         "only streams can be browsed (distribution-mode copy)"
-    } else if source
-        .filter
-        .is_some_and(|it| it.get("jms-selector").is_some())
-    {
+    } else if source.filter.is_some_and(|it| it.iter().any(is_selector)) {
         "queues do not support message selectors; use a stream with a filter"
     } else {
         return Ok(());
     };
     Err(Stop::link(condition::NOT_IMPLEMENTED, text))
+}
+
+/// A client can choose any key for a filter, so the descriptor counts too.
+fn is_selector((key, value): (Value<'_>, Value<'_>)) -> bool {
+    let selects = |name: Value<'_>| {
+        let is_jms = matches!(
+            name,
+            Value::Ulong(0x468c_0000_0004)
+                | Value::Symbol(b"jms-selector" | b"apache.org:selector-filter:string")
+        );
+        is_jms || filter::Kind::of(name).is_some()
+    };
+    selects(key) || matches!(value, Value::Described(it) if selects(it.descriptor()))
 }

@@ -155,3 +155,18 @@ fn dynamic_source_receives_replies_until_it_is_detached() {
         assert!(!rig.has_queue("amq.dyn-"));
     }
 }
+
+#[test]
+fn queue_refuses_a_selector_under_any_key() {
+    for name in ["apache.org:selector-filter:string", "amqp:sql-filter"] {
+        let filters = Writer::collect(|it| {
+            it.map(|map| _ = map.symbol("any").described_by_name(name).string("a = 1"));
+        });
+        let mut attach = receiver(1, "/queues/q1");
+        attach.source.as_mut().unwrap().filter = Map::parse(&filters);
+        assert_eq!(
+            Rig::new().send(&attach, &[]),
+            ["refusal", "detach not-implemented"]
+        );
+    }
+}
