@@ -4,6 +4,8 @@
 //! - `accepted` is sent only for a message that all its queues have stored (rule 11);
 //! - a full queue stops the credit of its own links, and never pauses the connection.
 
+use std::sync::atomic::Ordering::Relaxed;
+
 use bytes::BytesMut;
 use warren_protocol::Properties;
 use warren_protocol::amqp10::{
@@ -28,6 +30,8 @@ const CREDIT_FIRST: u32 = 128;
 const CREDIT_MAX: u32 = 4096;
 /// The least that a message counts towards the allowance during an alarm.
 const MESSAGE_BYTES_MIN: usize = 256;
+/// The bytes that all connections of a node together may publish during an alarm.
+pub(super) const NODE_ALARM_BYTES_MAX: usize = 32 << 20;
 const REFUSED: &str = "a queue is full or unavailable";
 
 pub(super) enum Destination {
@@ -109,6 +113,9 @@ impl Receiver {
             };
             self.grant = (self.grant * 2).clamp(1, most);
             (state.credit, state.owes_flow) = (self.grant, true);
+            if !client.wire.is_alarmed && client.options.alarm_bytes.load(Relaxed) > 0 {
+                client.options.alarm_bytes.store(0, Relaxed);
+            }
         }
         if state.owes_flow {
             state.write_flow(session, (None, false), client.out());
@@ -199,12 +206,15 @@ impl Receiver {
             unreachable: false,
             native: parts.native,
         };
-        if client.wire.alarm_allowance == 0 {
+        if client.wire.alarm_allowance == 0
+            || client.options.alarm_bytes.load(Relaxed) >= NODE_ALARM_BYTES_MAX
+        {
             Stop::wait_unless(client.may_start_publish(&publish, properties, cx))?;
         } else {
             Stop::wait_unless(client.may_publish_despite_alarm(&publish, properties, cx))?;
             let size = (body.len() + publish.native.len()).max(MESSAGE_BYTES_MIN);
             client.wire.alarm_allowance = client.wire.alarm_allowance.saturating_sub(size);
+            client.options.alarm_bytes.fetch_add(size, Relaxed);
         }
         // The delivery id serves as the confirm number, so an outcome needs no lookup.
         let seq = (!delivery.is_settled).then_some(u64::from(delivery.id));

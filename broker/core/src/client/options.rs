@@ -1,5 +1,6 @@
 //! The limits and settings of client connections.
 
+use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, OnceLock};
 
 use warren_protocol::limits::{
@@ -23,6 +24,8 @@ pub struct SessionOptions {
     pub session_max: u16,
     /// The maximum number of AMQP 1.0 links per session.
     pub link_max: u16,
+    /// The bytes that all AMQP 1.0 clients have published during the current alarm.
+    pub alarm_bytes: Arc<AtomicUsize>,
     /// The vhost of an AMQP 1.0 client that names none.
     pub default_vhost: Arc<str>,
     pub node_name: Arc<str>,
@@ -80,6 +83,7 @@ impl Default for SessionOptions {
             channel_max: CHANNEL_MAX_DEFAULT,
             session_max: 64,
             link_max: 256,
+            alarm_bytes: Arc::default(),
             default_vhost: Arc::from("/"),
             node_name: Arc::from("warren"),
             heartbeat: HEARTBEAT_SECONDS_DEFAULT,

@@ -1,8 +1,11 @@
 //! Outcomes, addresses, partial messages and flow control of publishers.
 
+use std::sync::atomic::Ordering::Relaxed;
+
 use warren_protocol::FieldTable;
 
 use super::*;
+use crate::amqp10::publish::NODE_ALARM_BYTES_MAX;
 use crate::definitions::{ApplyTo, PolicyKey, PolicyKind, PolicyRow};
 
 #[test]
@@ -120,6 +123,23 @@ fn alarm_closes_the_window_while_settlements_still_arrive() {
         rig.event(Event::Blocked(None)),
         ["window open", "credit 128"]
     );
+}
+
+#[test]
+fn connections_share_a_limit_during_an_alarm() {
+    let mut rig = Rig::new();
+    rig.sender(0, "/queues/q1");
+    rig.event(Event::Blocked(Some("low on disk".into())));
+    let of_others = NODE_ALARM_BYTES_MAX - 1;
+    rig.world.options.alarm_bytes.store(of_others, Relaxed);
+    assert_eq!(rig.transfer(0, &data(b"a")), ["accepted 0-0"]);
+    assert_eq!(rig.transfer(0, &data(b"b")), NOTHING);
+    assert_eq!(
+        rig.event(Event::Blocked(None)),
+        ["window open", "accepted 1-1"]
+    );
+    rig.sender(1, "/queues/q1");
+    assert_eq!(rig.world.options.alarm_bytes.load(Relaxed), 0);
 }
 
 #[test]
