@@ -191,7 +191,10 @@ impl Endpoint {
     pub(crate) fn end_stream_recall(&mut self, number: u32) -> bool {
         self.cursor(number).is_some_and(|cursor| {
             cursor.credit = 0;
-            cursor.recall_from.take() != Some(cursor.position.offset)
+            let has_advanced = cursor.recall_from.take() != Some(cursor.position.offset);
+            let was_refused = cursor.source == Source::Leader;
+            // A filtered read of a busy stream always advances, so that alone cannot decide.
+            was_refused || has_advanced && !cursor.position.is_at_end()
         })
     }
 

@@ -131,7 +131,11 @@ impl Reads {
                     self.ready.push_back(pending);
                     continue;
                 }
-                let answer = empty_page(pending.read.from);
+                let answer = match pending.read.source {
+                    // It waits for the disk. An empty page would mean the end of the stream.
+                    Source::LeaderNow => StreamAnswer::Elsewhere,
+                    Source::Nearest | Source::Leader => empty_page(pending.read.from),
+                };
                 context.effects.push(pending.requester.answer(answer));
             }
         }
@@ -250,6 +254,9 @@ fn read_page(
     *examined += page.examined;
     if page.next.offset == read.from.offset {
         return stopped;
+    }
+    if read.source == Source::LeaderNow && page.next.offset == stream.next {
+        page.next.hint = Position::NO_HINT;
     }
     let Page { entries, next, .. } = page;
     Progress::Answer(StreamAnswer::Page { entries, next })

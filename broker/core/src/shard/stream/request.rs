@@ -116,7 +116,7 @@ pub enum StreamAnswer {
         entries: Vec<Entry>,
         next: Position,
     },
-    /// This node's replica cannot serve the read, but the leader may.
+    /// The replica cannot serve the read now. The next read goes to the leader.
     Elsewhere,
     /// No reachable replica has an intact copy of these offsets.
     Corrupt {
@@ -177,13 +177,20 @@ impl StreamInput {
 }
 
 impl Position {
+    pub(super) const NO_HINT: (u64, u32) = (0, 0);
+
+    /// Whether a [`Source::LeaderNow`] read that has advanced to here has reached the stream's end.
+    pub(crate) fn is_at_end(self) -> bool {
+        self.hint == Self::NO_HINT
+    }
+
     /// The first message from `offset` on that was not stored before `not_before`.
     #[must_use]
     pub fn new(offset: u64, not_before: Time) -> Self {
         Self {
             offset,
             not_before,
-            hint: (0, 0),
+            hint: Self::NO_HINT,
         }
     }
 }

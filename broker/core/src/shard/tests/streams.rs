@@ -230,6 +230,20 @@ fn filter_that_matches_nothing_still_advances_the_position() {
 }
 
 #[test]
+fn read_of_a_drain_reports_the_end_with_the_last_page() {
+    let (mut rig, mut from) = (rig(Retention::default()), Position::default());
+    for (published, expected) in [(0..3, (2, false)), (3..4, (4, true)), (4..5, (5, true))] {
+        publish(&mut rig, published, 8);
+        let request = StreamRequest::Read(page(from, 2, Source::LeaderNow));
+        from = match stream_request(&mut rig, request) {
+            StreamAnswer::Page { next, .. } => next,
+            other => unreachable!("{other:?}"),
+        };
+        assert_eq!((from.offset, from.is_at_end()), expected);
+    }
+}
+
+#[test]
 fn costly_filter_expression_ends_its_page_earlier() {
     let mut rig = rig(Retention::default());
     publish(&mut rig, 0..1000, 8);
