@@ -111,7 +111,13 @@ fn headers(annotations: Map<'_>) -> Result<Bytes, Stop> {
         let text = format!("the annotation '{key}' is reserved; use a key that starts with 'x-'");
         return Err(Stop::session(condition::INVALID_FIELD, text));
     }
-    let headers = headers_of(annotations).to_bytes();
+    let headers = headers_of(annotations);
+    if headers.len() < annotations.len() {
+        let text = "a modified outcome allows 256 annotations with keys of at most 255 bytes, \
+                    and neither x-death nor x-held-*";
+        return Err(Stop::session(condition::INVALID_FIELD, text));
+    }
+    let headers = headers.to_bytes();
     check_size(headers.len(), ANNOTATION_BYTES_MAX)?;
     Ok(headers.into())
 }

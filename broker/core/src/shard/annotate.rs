@@ -43,7 +43,9 @@ impl Shard {
             return;
         };
         self.saving.before_header(&mut slot.queue, context);
-        slot.queue.annotate(it.message.0, it.headers);
+        if !slot.queue.annotate(it.message.0, it.headers) {
+            self.counters.totals.annotations_dropped += 1;
+        }
         if let Some(delivery) = &mut slot.delivery {
             delivery.annotating = delivery.annotating.saturating_sub(1);
             self.leader.activate(at, delivery);

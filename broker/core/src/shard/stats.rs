@@ -153,6 +153,8 @@ pub struct ShardCounters {
     pub deaths: [[[u64; DeathReason::ALL.len()]; 3]; 2],
     /// Dead messages of queues with [`Strategy::AtLeastOnce`] that all targets have stored.
     pub deaths_confirmed: u64,
+    /// The `modified` outcomes whose annotations exceeded a limit.
+    pub annotations_dropped: u64,
     pub discards: Discards,
 }
 
@@ -163,6 +165,7 @@ impl ShardCounters {
         self.queues_created += growth(before.queues_created, now.queues_created);
         self.queues_deleted += growth(before.queues_deleted, now.queues_deleted);
         self.deaths_confirmed += growth(before.deaths_confirmed, now.deaths_confirmed);
+        self.annotations_dropped += growth(before.annotations_dropped, now.annotations_dropped);
         for reason in Discard::ALL {
             self.discards[reason] += growth(before.discards[reason], now.discards[reason]);
         }

@@ -264,6 +264,11 @@ fn messages(scrape: &Scrape, text: &mut Text<'_>) {
             scrape.snapshot.totals.discards[reason],
         );
     }
+    text.begin(counter(
+        "annotations_dropped_total",
+        "AMQP 1.0 modified outcomes whose annotations exceeded a limit.",
+    ));
+    text.sample(&[], scrape.snapshot.shards.annotations_dropped);
     text.begin(gauge(
         "dead_letters_pending",
         "Dead letters and due delayed messages that have not reached their target queues.",

@@ -170,3 +170,22 @@ fn queue_refuses_a_selector_under_any_key() {
         );
     }
 }
+
+#[test]
+fn annotation_that_cannot_be_stored_is_an_error() {
+    for key in ["other", "x-death", "x-".repeat(200).as_str()] {
+        let mut rig = Rig::new();
+        rig.fill("/queues/q1", "a");
+        rig.allow(1, 1, false);
+        let map = Writer::collect(|it| _ = it.map(|map| _ = map.symbol(key).string("why")));
+        let modified = Modified {
+            delivery_failed: false,
+            undeliverable_here: false,
+            message_annotations: Map::parse(&map),
+        };
+        assert_eq!(
+            rig.settle(0, 0, DeliveryState::Modified(modified)),
+            ["end invalid-field"]
+        );
+    }
+}

@@ -54,8 +54,8 @@ impl Queue {
         all.map(|(id, headers)| (*id, &**headers))
     }
 
-    /// Adds or replaces headers of a live message. It has no effect if a limit would be exceeded.
-    pub(crate) fn annotate(&mut self, id: u64, added: &[u8]) {
+    /// Adds or replaces headers of a live message. Returns false if a limit prevents that.
+    pub(crate) fn annotate(&mut self, id: u64, added: &[u8]) -> bool {
         let table = self.annotation_table();
         let known = table.and_then(|it| it.headers.get(&id)).map(|it| &**it);
         let others = table.map_or(0, |it| it.bytes) - known.map_or(0, |it| it.len() + ENTRY_BYTES);
@@ -65,6 +65,7 @@ impl Queue {
         if fits && self.messages.get(id).is_some() {
             self.set_annotations(id, &headers);
         }
+        fits
     }
 
     pub(crate) fn set_annotations(&mut self, id: u64, headers: &[u8]) {

@@ -37,6 +37,7 @@ fn annotations_are_limited_checkpointed_and_removed_with_their_message() {
     annotate(&mut rig, 1, "x-kept", &"a".repeat(10_000));
     annotate(&mut rig, 1, "x-excess", &"a".repeat(10_000));
     annotate(&mut rig, 2, "x-orphan", "");
+    assert_eq!(rig.shard.counters().annotations_dropped, 1);
     rig.begin_checkpoint();
     let chunks = rig.step_checkpoint(1 << 20).expect("is small");
     rig.restart(&chunks, rig.log.len());
