@@ -244,6 +244,18 @@ fn read_of_a_drain_reports_the_end_with_the_last_page() {
 }
 
 #[test]
+fn slow_disk_does_not_look_like_the_end_of_the_stream() {
+    let mut rig = rig(Retention::default());
+    publish(&mut rig, 0..1, 8);
+    rig.store.cold = true;
+    let read = page(Position::default(), 1, Source::LeaderNow);
+    send(&mut rig, StreamRequest::Read(read));
+    rig.pass(10_000);
+    rig.commit();
+    assert_eq!(answer(&mut rig), Some(StreamAnswer::Elsewhere));
+}
+
+#[test]
 fn costly_filter_expression_ends_its_page_earlier() {
     let mut rig = rig(Retention::default());
     publish(&mut rig, 0..1000, 8);
