@@ -91,6 +91,8 @@ pub struct Config {
     /// AMQP connections begin with a load balancer's PROXY header, which names the client.
     pub proxy_protocol: bool,
     pub mechanisms: Vec<Mechanism>,
+    /// True while `auth_mechanisms` is unset.
+    pub amqp10_adds_anonymous: bool,
     pub certificate_login: CertificateLogin,
     pub auth: auth::Auth,
 
@@ -157,6 +159,7 @@ impl Default for Config {
                 set.unwrap_or_else(|cause| panic!("invalid default of {}: {cause}", key.name));
             }
         }
+        config.amqp10_adds_anonymous = true;
         config
     }
 }
@@ -195,6 +198,7 @@ impl Config {
             ssl_handshake_timeout: 0,
             proxy_protocol: false,
             mechanisms: Vec::new(),
+            amqp10_adds_anonymous: false,
             certificate_login: Default::default(),
             auth: Default::default(),
             protocols: Default::default(),

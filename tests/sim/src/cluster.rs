@@ -28,6 +28,7 @@ use crate::report::{Report, RunStats};
 use crate::rng::Rng;
 use crate::trace::Trace;
 
+mod amqp10;
 mod backlog;
 mod backup;
 mod bandwidth;
@@ -48,10 +49,12 @@ mod policy;
 mod restore;
 mod run_options;
 mod shrink;
+mod socket;
 mod staged;
 mod streams;
 mod watch;
 
+pub use amqp10::run_amqp10;
 use clients::ClientSlot;
 pub use forwarding::run_links;
 use host::{Host, wall};

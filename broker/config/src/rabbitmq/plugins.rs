@@ -13,7 +13,8 @@ const ROUTING_NODE: &str = "rabbitmq_routing_node_stamp";
 pub const INTERCEPTORS: [&str; 2] = [TIMESTAMP, ROUTING_NODE];
 
 /// The plugins whose features Warren has, in whole or in part.
-pub const BUILT_IN: [&str; 26] = [
+pub const BUILT_IN: [&str; 27] = [
+    "rabbitmq_amqp1_0",
     "rabbitmq_auth_backend_cache",
     "rabbitmq_auth_backend_http",
     "rabbitmq_auth_backend_ldap",

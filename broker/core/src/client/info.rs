@@ -51,8 +51,8 @@ pub struct SessionInfo {
     pub channels: Vec<ChannelInfo>,
     /// MQTT's client identifier.
     pub client_id: Option<Arc<str>>,
-    /// The error for which the server has closed an MQTT or STOMP connection. Their clients often
-    /// show only that the connection was lost.
+    /// The error for which the server has closed the connection, except in AMQP 0-9-1. Clients
+    /// often show only that the connection was lost.
     pub failure: Option<String>,
 }
 
@@ -103,6 +103,22 @@ pub struct ChannelInfo {
     pub messages_unconfirmed: u64,
     pub messages_uncommitted: u64,
     pub acks_uncommitted: usize,
+    /// The AMQP 1.0 link that the channel stands for.
+    pub link: Option<Box<LinkInfo>>,
+}
+
+#[derive(Clone, Debug)]
+pub struct LinkInfo {
+    /// The channel number of the link's session.
+    pub session: u16,
+    pub handle: u32,
+    pub name: Arc<str>,
+    /// The address of the broker's end. It is empty for a link without a target.
+    pub address: Arc<str>,
+    /// The client is the sender.
+    pub is_incoming: bool,
+    pub delivery_count: u32,
+    pub credit: u32,
 }
 
 pub(super) fn snapshot(session: &impl Handler) -> SessionInfo {

@@ -47,8 +47,12 @@ pub(crate) enum SourceEvent {
     Delivered(Delivery),
     /// See [`Event::Oversized`].
     Oversized(u64),
+    /// A message cannot be converted, for this reason.
+    Unreadable(String),
     /// The consumer was not started, because the source is a stream.
     FoundStream,
+    /// The source seems to be a stream, but its broker does not say so.
+    SuspectedStream,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

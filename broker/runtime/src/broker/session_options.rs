@@ -66,6 +66,10 @@ fn session_options(config: &Config, cluster_name: &str, limits: Limits) -> Sessi
         frame_max: config.connections.frame_max,
         initial_frame_max: config.initial_frame_max(),
         channel_max: config.connections.channel_max,
+        session_max: config.connections.session_max,
+        link_max: config.connections.link_max,
+        default_vhost: config.defaults.vhost.as_str().into(),
+        node_name: config.node_name.as_str().into(),
         heartbeat: config.connections.heartbeat_secs,
         consumer_max_per_channel: config.channels.consumer_max_per_channel.unwrap_or(0),
         handshake_timeout_ms: config.connections.handshake_timeout,
@@ -73,6 +77,7 @@ fn session_options(config: &Config, cluster_name: &str, limits: Limits) -> Sessi
         anonymous_login: config.anonymous_login(),
         channel_limit: config.limits.channels.map(ChannelLimit::new),
         mechanisms: config.mechanisms.clone(),
+        amqp10_adds_anonymous: config.amqp10_adds_anonymous,
         version: env!("CARGO_PKG_VERSION").into(),
         ..defaults
     }

@@ -10,6 +10,7 @@ use warren_protocol::Properties;
 
 use crate::ids::{QueueId, SessionId, Token};
 use crate::message::MessageParts;
+use crate::message::filter::{Evaluation, Expression};
 use crate::shard::effect::{Effect, Reply};
 
 const FILTER_VALUE: &[u8] = b"x-stream-filter-value";
@@ -88,12 +89,13 @@ pub struct Read {
     pub source: Source,
 }
 
-/// Selects messages by their `x-stream-filter-value` header.
+/// Selects messages by their `x-stream-filter-value` header, and by an expression.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Filter {
-    /// The filter values, sorted.
+    /// The filter values, sorted. If there are none, only the expression applies.
     pub(super) values: Vec<Bytes>,
     pub(super) matches_unfiltered: bool,
+    pub(super) expression: Option<Expression>,
 }
 
 /// An answer with the consumer that asked.
@@ -114,7 +116,7 @@ pub enum StreamAnswer {
         entries: Vec<Entry>,
         next: Position,
     },
-    /// This node's replica cannot serve the read, but the leader may.
+    /// The replica cannot serve the read now. The next read goes to the leader.
     Elsewhere,
     /// No reachable replica has an intact copy of these offsets.
     Corrupt {
@@ -175,13 +177,20 @@ impl StreamInput {
 }
 
 impl Position {
+    pub(super) const NO_HINT: (u64, u32) = (0, 0);
+
+    /// Whether a [`Source::LeaderNow`] read that has advanced to here has reached the stream's end.
+    pub(crate) fn is_at_end(self) -> bool {
+        self.hint == Self::NO_HINT
+    }
+
     /// The first message from `offset` on that was not stored before `not_before`.
     #[must_use]
     pub fn new(offset: u64, not_before: Time) -> Self {
         Self {
             offset,
             not_before,
-            hint: (0, 0),
+            hint: Self::NO_HINT,
         }
     }
 }
@@ -195,11 +204,24 @@ impl Filter {
         Self {
             values,
             matches_unfiltered,
+            expression: None,
         }
     }
 
-    pub(super) fn matches(&self, message: &[u8]) -> bool {
+    /// Adds an expression. Other nodes can read it from cluster version 4 on.
+    #[must_use]
+    pub fn and(self, expression: Option<Expression>) -> Self {
+        Self { expression, ..self }
+    }
+
+    pub(super) fn matches(&self, message: &[u8], evaluation: &mut Evaluation) -> bool {
         let parts = MessageParts::decode(message).unwrap_or_default();
+        let expression = self.expression.as_ref();
+        (self.values.is_empty() || self.has_value(&parts))
+            && expression.is_none_or(|it| it.matches(&parts, evaluation))
+    }
+
+    fn has_value(&self, parts: &MessageParts<'_>) -> bool {
         let headers = Properties::from_raw(parts.properties).headers();
         let value = headers.and_then(|it| it.get(FILTER_VALUE).ok()??.as_long_str());
         value.map_or(self.matches_unfiltered, |value| {
