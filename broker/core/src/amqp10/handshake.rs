@@ -7,7 +7,7 @@ use warren_protocol::amqp10::sasl::{self, Sasl};
 use warren_protocol::amqp10::{Map, Open, Performative, Symbols, Writer, condition};
 
 use super::Amqp10Session;
-use super::fault::Stop;
+use super::fault::{Fault, Stop};
 use super::management::table;
 use crate::auth::sasl::Mechanism;
 use crate::auth::{Login, LoginError};
@@ -189,7 +189,7 @@ impl Amqp10Session {
         let default = Arc::clone(&self.client.options.default_vhost);
         let vhost = open.hostname.and_then(|it| it.strip_prefix("vhost:"));
         self.enter(vhost.unwrap_or(&default), details, cx)
-            .map_err(refusal)
+            .map_err(|it| Stop::Connection(refusal(it)))
     }
 
     pub(super) fn write_open(&mut self, cx: &StepContext<'_, '_>) {
@@ -243,12 +243,12 @@ impl Amqp10Session {
     }
 }
 
-fn refusal(EntryError { reason, error }: EntryError) -> Stop {
+pub(super) fn refusal(EntryError { reason, error }: EntryError) -> Fault {
     let condition = match reason {
         EntryRefusal::NoVhost => condition::NOT_FOUND,
         EntryRefusal::NotAllowed => condition::UNAUTHORIZED_ACCESS,
         EntryRefusal::Limit => condition::RESOURCE_LIMIT_EXCEEDED,
         EntryRefusal::NotUpgraded => condition::NOT_ALLOWED,
     };
-    Stop::connection(condition, error.text)
+    Fault::new(condition, error.text)
 }

@@ -27,12 +27,14 @@ use warren_protocol::amqp10::{Close, condition, frame};
 use self::fault::Fault;
 use self::handshake::Handshake;
 use self::link::Links;
+use self::management::Renewal;
 use self::publish::Outcomes;
 use self::session::Sessions;
 use self::terminus::Setup;
 use crate::auth::LoginError;
+use crate::auth::external::EXPIRED_TEXT;
 use crate::client::{
-    Cause, Client, ClientSession, Handler, Lifecycle as _, Outgoing, SessionInfo, State,
+    Cause, Client, ClientSession, EntryError, Handler, Lifecycle as _, Outgoing, SessionInfo, State,
 };
 use crate::dispatch::publish::ConfirmRun;
 use crate::endpoint::consumer::Consumers;
@@ -55,6 +57,7 @@ pub struct Amqp10Session {
     setup: Option<Box<Setup>>,
     /// The operation that has to end before reading continues.
     awaited: Option<Token>,
+    renewal: Option<Box<Renewal>>,
     scratch: Scratch,
     failure: Option<Box<str>>,
 }
@@ -92,6 +95,7 @@ impl Amqp10Session {
             links: Links::default(),
             setup: None,
             awaited: None,
+            renewal: None,
             scratch: Scratch::default(),
             failure: None,
         }
@@ -167,6 +171,21 @@ impl Handler for Amqp10Session {
 
     fn entered(&mut self, cx: &mut StepContext<'_, '_>) {
         self.write_open(cx);
+    }
+
+    fn entry_refused(&mut self, _vhost: &str, refusal: EntryError, cx: &mut StepContext<'_, '_>) {
+        self.close(&handshake::refusal(refusal), cx);
+    }
+
+    fn renewed(&mut self, result: Result<(), Exception>, cx: &mut StepContext<'_, '_>) {
+        self.answer_renewal(result, cx);
+    }
+
+    fn expired(&mut self, cx: &mut StepContext<'_, '_>) {
+        self.close(
+            &Fault::new(condition::UNAUTHORIZED_ACCESS, EXPIRED_TEXT),
+            cx,
+        );
     }
 
     fn operation_done(

@@ -86,9 +86,9 @@ install_client() {
 run_client() {
     case $client in
     amqp_go)
-        # Apart from those of OAuth 2, the skipped tests use addresses that are not the broker's.
+        # The skipped tests use addresses that are not the broker's.
         cd pkg/run
-        exec ../../suite -test.timeout 10m -ginkgo.no-color -ginkgo.skip OAuth2 \
+        exec ../../suite -test.timeout 10m -ginkgo.no-color \
             -ginkgo.skip 'Environment strategy|one correct uri|wrong (Port|Host|uris)|TLS connection should fail'
         ;;
     paho_go)

@@ -117,6 +117,13 @@ pub(super) fn protocol_client_amqp_go(context: &Context, _: &Runtime) -> Result<
     node.set("WARREN_NODE_NAME", "rabbit");
     node.set("WARREN_LOAD_DEFINITIONS", file("definitions.json"));
     node.set("WARREN_AUTH_MECHANISMS", "PLAIN,ANONYMOUS,EXTERNAL");
+    node.set("WARREN_AUTH_BACKENDS", "internal,oauth2");
+    node.set("WARREN_AUTH_OAUTH2_RESOURCE_SERVER_ID", "rabbitmq");
+    // The suite signs its tokens with this key.
+    node.set(
+        "WARREN_AUTH_OAUTH2_SIGNING_KEYS",
+        r#"token-key = {"kty":"oct","k":"abcdefghijklmnopqrstuvwxyz0123456789ABCDEFGH"}"#,
+    );
     node.set("WARREN_LISTENERS_SSL_DEFAULT", "127.0.0.1:5671");
     node.set("WARREN_SSL_OPTIONS_VERIFY", "verify_peer");
     for (key, name) in [

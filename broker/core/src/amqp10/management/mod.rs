@@ -16,12 +16,12 @@ use warren_protocol::{FieldTable, ReplyCode};
 
 use self::request::Request;
 use self::response::{QueueInfo, Response, fingerprint};
-use super::fault::Stop;
+use super::fault::{Fault, Stop};
 use super::link::Link;
 use super::publish::Destination;
 use super::{Amqp10Session, address};
 use crate::auth::access::{Access, Resource};
-use crate::client::{Need, Started};
+use crate::client::{Lifecycle as _, Need, Started};
 use crate::definitions::Bind;
 use crate::endpoint::channel_of;
 use crate::endpoint::context::StepContext;
@@ -40,6 +40,13 @@ pub(super) struct Pending {
     statuses: Statuses,
 }
 
+/// A request whose token is being verified. Reading pauses meanwhile, so there is at most one.
+pub(super) struct Renewal {
+    link: u16,
+    /// The encoded `message-id`.
+    id: BytesMut,
+}
+
 /// The status codes that depend on the kind of request.
 #[derive(Clone, Copy)]
 struct Statuses {
@@ -47,9 +54,10 @@ struct Statuses {
     not_found: u16,
 }
 
-enum Progress {
+enum Progress<'a> {
     Done(Response),
     Running(Token, Statuses),
+    Renew(&'a [u8]),
 }
 
 impl Amqp10Session {
@@ -105,17 +113,21 @@ impl Amqp10Session {
                 }));
             }
             (Progress::Running(..), None) => {}
+            (Progress::Renew(token), _) => {
+                self.renewal = Some(Box::new(Renewal { link, id }));
+                self.renew(token, cx);
+            }
             (Progress::Done(response), _) => self.respond(link, &id, &response, cx),
         }
         Ok(())
     }
 
-    fn start_request(
+    fn start_request<'a>(
         &mut self,
         link: u16,
-        request: Request<'_>,
+        request: Request<'a>,
         cx: &mut StepContext<'_, '_>,
-    ) -> Result<Progress, Stop> {
+    ) -> Result<Progress<'a>, Stop> {
         let queue = request.queue().unwrap_or_default();
         Stop::wait_unless(self.client.may_find_queue(queue, cx))?;
         let vhost = cx.vhost(&self.client.endpoint, b"")?;
@@ -155,7 +167,7 @@ impl Amqp10Session {
                 };
                 Operation::Unbind(Bind { arguments, ..bind })
             }
-            Request::RenewToken(token) => return Ok(Progress::Done(renew_token(token))),
+            Request::RenewToken(token) => return Ok(Progress::Renew(token)),
         };
         Ok(match self.client.start(operation, link, cx) {
             Started::Done(result) => Progress::Done(self.response_to(result, statuses, cx)),
@@ -190,6 +202,29 @@ impl Amqp10Session {
         {
             let response = self.response_to(result, pending.statuses, cx);
             self.respond(link, &pending.id, &response, cx);
+        }
+    }
+
+    /// A refused token closes the connection. During an outage the client can try again.
+    pub(super) fn answer_renewal(
+        &mut self,
+        result: Result<(), Exception>,
+        cx: &mut StepContext<'_, '_>,
+    ) {
+        let Some(renewal) = self.renewal.take() else {
+            return;
+        };
+        let (response, refusal) = match result {
+            Ok(()) => (Response::done(), None),
+            Err(error) if error.code == ReplyCode::InternalError => {
+                (Response::error(503, &error.text), None)
+            }
+            Err(error) => (Response::error(401, &error.text), Some(error.text)),
+        };
+        self.respond(renewal.link, &renewal.id, &response, cx);
+        self.serve_due(cx);
+        if let Some(text) = refusal {
+            self.close(&Fault::new(condition::UNAUTHORIZED_ACCESS, text), cx);
         }
     }
 
@@ -264,11 +299,6 @@ impl Amqp10Session {
             },
         )
     }
-}
-
-/// A password does not expire, so a new secret has no effect, as in `connection.update-secret`.
-fn renew_token(_token: &[u8]) -> Response {
-    Response::done()
 }
 
 /// The arguments of each binding that has the source, destination and key of `bind`.

@@ -3,6 +3,7 @@
 
 mod connecting;
 mod consuming;
+mod external;
 mod managing;
 mod publishing;
 
@@ -11,6 +12,7 @@ use warren_protocol::amqp10::sasl::{self, Sasl};
 use warren_protocol::amqp10::*;
 
 use super::Amqp10Session;
+use crate::auth::identity::Identity;
 use crate::endpoint::event::Event;
 use crate::protocol::{PROTOCOLS_SINCE, Protocol};
 use crate::session::tests::world::World;
@@ -22,6 +24,8 @@ const MANAGEMENT: u32 = 8;
 struct Rig {
     world: World,
     client: usize,
+    /// The external user as which the client connects.
+    identity: Option<Identity>,
     next_id: u32,
     /// The session window that the client announces, counted from the session's first frame.
     window: u32,
@@ -40,6 +44,7 @@ impl Rig {
         Self {
             world,
             client: 0,
+            identity: None,
             next_id: 0,
             window: 100_000,
             message,
@@ -62,6 +67,9 @@ impl Rig {
     /// Sends the whole handshake without waiting for answers.
     fn connect(&mut self, password: &str, hostname: Option<&str>) -> Vec<String> {
         self.client = self.world.accept_with(Protocol::Amqp10, Amqp10Session::new);
+        if let Some(identity) = self.identity.clone() {
+            self.world.session(self.client).trust(identity);
+        }
         let (mut out, response) = (
             BytesMut::from(&frame::SASL_HEADER[..]),
             format!("\0guest\0{password}"),
