@@ -94,8 +94,18 @@ def test_first_backend_that_accepts_a_login_decides_its_rights(service: Service)
     broker, guest = service.start("0"), basic("guest", "guest")
     assert http(broker, "GET /api/users", guest).status == 200
     service.denied.remove("guest")
-    assert http(broker, "GET /api/whoami", guest).json()["tags"] == ["management"]
+    eventually(lambda: http(broker, "GET /api/whoami", guest).json()["tags"] == ["management"])
     assert http(broker, "GET /api/users", guest).status == 401
+
+
+def test_denied_internal_user_passes_a_slow_service_before_its_timeout(service: Service) -> None:
+    broker, guest = service.start("0"), basic("guest", "guest")
+    service.running.clear()
+    assert http(broker, "GET /api/users", guest).status == 200
+    assert not is_reported_down(broker, "http")
+    service.denied.remove("guest")
+    service.running.set()
+    eventually(lambda: http(broker, "GET /api/users", guest).status == 401)
 
 
 def test_guesses_are_throttled_before_they_reach_the_service(service: Service) -> None:

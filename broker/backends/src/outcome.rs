@@ -21,7 +21,7 @@ impl Failure {
 }
 
 /// The facts that led to a result. The default records nothing.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Trace(Option<Vec<String>>);
 
 impl Trace {

@@ -8,6 +8,7 @@
 //! - A temporary refusal is not reported as wrong credentials.
 
 mod chain;
+mod denials;
 mod expiring_map;
 mod explain;
 mod guesses;
@@ -35,6 +36,7 @@ use warren_cluster::{network, warn_throttled};
 
 use self::chain::{External, Refusal};
 pub use self::chain::{load_backends, with_vhosts};
+use self::denials::Denials;
 use self::guesses::Guesses;
 use self::password_checks::Checks;
 use self::throttle::{Fingerprint, LoginThrottle, Source};
@@ -59,6 +61,7 @@ pub struct Logins {
     sources: RandomState,
     throttle: Mutex<LoginThrottle>,
     guesses: Guesses,
+    denials: Denials,
     checks: Checks,
     audit: Arc<Audit>,
     counts: Arc<LoginCounts>,
@@ -102,6 +105,7 @@ impl Logins {
             sources: RandomState::new(),
             throttle: Mutex::default(),
             guesses: Guesses::default(),
+            denials: Denials::default(),
             checks: Checks::new(memory),
             audit,
             external: OnceLock::new(),

@@ -5,6 +5,7 @@
 //!   backend passes the login on. A throttled one does not.
 //! - If a backend cannot be asked and no other one accepts the login, the refusal is temporary.
 
+use std::hash::BuildHasher as _;
 use std::net::IpAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -86,6 +87,21 @@ impl Protocol {
 impl Logins {
     pub(super) fn backends(&self) -> Option<&Backends> {
         self.external.get().map(|it| &it.backends)
+    }
+
+    fn broker(&self) -> Option<Arc<Broker>> {
+        self.external.get()?.broker.upgrade()
+    }
+
+    /// Covers the parameters of the provider's request, and the internal user's password hash.
+    fn denial_key(&self, topology: &Topology, entry: Entry, request: &LoginRequest) -> u64 {
+        let login = &request.login;
+        self.sources.hash_one((
+            self.fingerprint(login, topology.user(&login.user)),
+            [entry.authn, entry.authz].map(Backend::name),
+            request.kind == LoginKind::Certificate,
+            &request.client,
+        ))
     }
 
     fn chain(&self, protocol: Protocol) -> &[Entry] {
@@ -222,16 +238,24 @@ impl Broker {
             self.logins
                 .entries_for(&self.topology(), protocol, &request.login, request.kind);
         let mut guess: Option<Guess<'_>> = None;
+        let mut denied = Vec::new();
         for (at, &entry) in entries.iter().enumerate() {
             let (name, is_remote) = (entry.authn.name(), entry.authn.is_remote());
             trace.note(|| format!("asking the {name} backend"));
             if is_remote && guess.is_none() {
                 guess = self.logins.await_turn(request, from).await?;
             }
-            let checking = self.check_entry(entry, request, from, trace);
-            let checked = match is_remote && at + 1 < entries.len() {
-                true => self.leave_time_for_next_entry(checking).await,
-                false => checking.await,
+            let checked = if is_remote && at + 1 < entries.len() {
+                let key = self.logins.denial_key(&self.topology(), entry, request);
+                let checked = self
+                    .check_within_limit((entry, key), request, from, trace)
+                    .await;
+                if checked.as_ref().is_err_and(|it| !it.error.is_temporary()) {
+                    denied.push(key);
+                }
+                checked
+            } else {
+                self.check_entry(entry, request, from, trace).await
             };
             if let Some(guess) = &mut guess
                 && !checked.as_ref().is_err_and(|it| it.error.is_temporary())
@@ -239,7 +263,14 @@ impl Broker {
                 guess.is_right = Some(checked.is_ok());
             }
             match checked {
-                Ok(identity) => return Ok((identity, entry)),
+                Ok(identity) => {
+                    if entry.authn == Backend::Internal {
+                        for key in denied {
+                            self.logins.denials.remember(key);
+                        }
+                    }
+                    return Ok((identity, entry));
+                }
                 Err(refusal)
                     if self.backends().is_none()
                         || matches!(refusal.error, LoginError::Throttled | LoginError::Busy) =>
@@ -256,16 +287,33 @@ impl Broker {
         Err(self.refuse(protocol, request, from, &refusals).await)
     }
 
-    /// A backend's own time limit may exceed that of the handshake.
-    async fn leave_time_for_next_entry(
+    /// Asks a remote entry, but leaves time for the later ones. A late request continues, so that
+    /// the node learns of a timeout, and of a denial that no longer applies.
+    async fn check_within_limit(
         &self,
-        checking: impl Future<Output = Result<Identity, Refusal>>,
+        (entry, key): (Entry, u64),
+        request: &LoginRequest,
+        from: IpAddr,
+        trace: &mut Trace,
     ) -> Result<Identity, Refusal> {
-        let limit = self.config.connections.handshake_timeout / 4 * 3;
-        match timeout(Duration::from_millis(limit), checking).await {
-            Ok(checked) => checked,
-            Err(_) => Err(Failure::Unavailable(format!("no response within {limit} ms")).into()),
-        }
+        let usual = Duration::from_millis(self.config.connections.handshake_timeout / 4 * 3);
+        let limit = self.logins.denials.wait_limit(key, usual);
+        let broker = self.logins.broker().ok_or(LoginError::Busy)?;
+        let (request, mut steps) = (request.clone(), trace.clone());
+        let checking = tokio::spawn(async move {
+            let checked = broker.check_entry(entry, &request, from, &mut steps).await;
+            if checked.is_ok() {
+                broker.logins.denials.forget(key);
+            }
+            (checked, steps)
+        });
+        let Ok(ended) = timeout(limit, checking).await else {
+            let cause = format!("no response within {} ms", limit.as_millis());
+            return Err(Failure::Unavailable(cause).into());
+        };
+        let (checked, steps) = ended.map_err(|_| LoginError::Busy)?;
+        *trace = steps;
+        checked
     }
 
     /// Combines the refusals of all entries.
@@ -365,12 +413,7 @@ impl Broker {
     /// Puts a question to a backend, and sends the decision to the session or operation.
     #[cold]
     pub(crate) fn ask_backend(&self, session: SessionId, inquiry: Inquiry) {
-        let Some(broker) = self
-            .logins
-            .external
-            .get()
-            .and_then(|it| it.broker.upgrade())
-        else {
+        let Some(broker) = self.logins.broker() else {
             return;
         };
         tokio::spawn(async move {
