@@ -256,6 +256,7 @@ impl Amqp10Session {
         Ok(Consumer::new(
             holder,
             is_settled,
+            queue.is_stream,
             Attaching {
                 token,
                 queue: name,

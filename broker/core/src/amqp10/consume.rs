@@ -40,6 +40,7 @@ pub(super) enum Origin {
 pub(super) struct Consumer {
     holder: u32,
     is_settled: bool,
+    is_stream: bool,
     attaching: Option<Box<Attaching>>,
     recall: Recall,
     /// The recall began after the client's newest drain request, so it can answer that request.
@@ -92,14 +93,8 @@ impl Sender {
     ) {
         // A flow frame would count a delivery that the client has received only in part.
         let handle = state.handle;
-        let is_sending = |session: &Session| {
-            session
-                .remainder
-                .as_ref()
-                .is_some_and(|it| it.head.handle == handle)
-        };
         let available = match &mut self.origin {
-            _ if is_sending(session) => return,
+            _ if session.is_sending(handle) => return,
             Origin::Queue(consumer) if consumer.attaching.is_some() => return,
             Origin::Queue(consumer) => {
                 if state.credit > 0 && session.remote_window > 0 {
@@ -115,7 +110,7 @@ impl Sender {
         let is_empty = available == Some(0) || broken!("amqp10_drain_answered_early");
         let is_drained = self.wants_drain && (state.credit == 0 || is_empty);
         // The answer to a drain also serves as its echo.
-        if !is_sending(session) && (is_drained || state.owes_flow && !self.wants_drain) {
+        if !session.is_sending(handle) && (is_drained || state.owes_flow && !self.wants_drain) {
             if is_drained {
                 state.use_credit(state.credit);
                 self.wants_drain = false;
@@ -134,9 +129,9 @@ impl Sender {
         client: &mut Client<Shared>,
         cx: &mut StepContext<'_, '_>,
     ) {
-        session
-            .remainder
-            .take_if(|it| it.head.handle == state.handle);
+        if session.is_sending(state.handle) {
+            session.drop_remainder(client);
+        }
         let Origin::Queue(consumer) = &mut self.origin else {
             return;
         };
@@ -172,10 +167,16 @@ impl Link {
 }
 
 impl Consumer {
-    pub(super) fn new(holder: u32, is_settled: bool, attaching: Attaching) -> Self {
+    pub(super) fn new(
+        holder: u32,
+        is_settled: bool,
+        is_stream: bool,
+        attaching: Attaching,
+    ) -> Self {
         Self {
             holder,
             is_settled,
+            is_stream,
             attaching: Some(Box::new(attaching)),
             recall: Recall::None,
             is_recall_current: false,
@@ -327,6 +328,7 @@ impl Amqp10Session {
             link,
             handle: state.handle,
             is_settled: consumer.is_settled,
+            is_stream: consumer.is_stream,
             frame_max: self.client.wire.frame_max,
             size_max: sender.size_max,
             credit: state.credit,

@@ -250,6 +250,9 @@ impl Handler for Amqp10Session {
         for link in self.links.take_all() {
             link.release(&mut self.client, cx);
         }
+        for session in self.sessions.iter_mut() {
+            session.drop_remainder(&mut self.client);
+        }
         self.sessions = Sessions::default();
     }
 

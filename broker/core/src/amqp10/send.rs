@@ -29,8 +29,10 @@ const QUEUED_OVERHEAD_BYTES: usize = 64;
 
 /// The unsent parts of a message that needs several frames.
 pub(super) struct Remainder {
-    pub(super) head: TransferHead,
+    head: TransferHead,
     parts: [Bytes; 3],
+    /// No queue has the message any more.
+    is_only_copy: bool,
 }
 
 impl Session {
@@ -50,6 +52,21 @@ impl Session {
     fn count_frame(&mut self) {
         self.next_outgoing_id = self.next_outgoing_id.wrapping_add(1);
         self.remote_window -= 1;
+    }
+
+    /// Drops the message that a closed window has interrupted, and counts it if it is lost.
+    pub(super) fn drop_remainder(&mut self, client: &mut Client<Shared>) {
+        if self.remainder.take().is_some_and(|it| it.is_only_copy) {
+            client.endpoint.counters().discards[Discard::ConsumerGone] += 1;
+        }
+    }
+
+    /// Whether a closed window has interrupted a message of this link.
+    #[inline]
+    pub(super) fn is_sending(&self, handle: u32) -> bool {
+        self.remainder
+            .as_ref()
+            .is_some_and(|it| it.head.handle == handle)
     }
 
     pub(super) fn send_remainder(&mut self, frame_max: u32, outbox: &mut Outbox) {
@@ -81,6 +98,7 @@ pub(super) struct TransferEncoder<'a> {
     pub(super) link: u16,
     pub(super) handle: u32,
     pub(super) is_settled: bool,
+    pub(super) is_stream: bool,
     pub(super) frame_max: u32,
     pub(super) size_max: Option<u64>,
     pub(super) credit: u32,
@@ -139,7 +157,11 @@ impl Encoder for TransferEncoder<'_> {
                 message.slice_ref(body),
                 message.slice_ref(tail),
             ];
-            session.remainder = Some(Box::new(Remainder { head, parts }));
+            session.remainder = Some(Box::new(Remainder {
+                head,
+                parts,
+                is_only_copy: self.is_settled && !self.is_stream,
+            }));
             return session.send_remainder(self.frame_max, outbox);
         }
         let out = outbox.tail();
@@ -223,7 +245,11 @@ impl MemoryQueue {
             }
             let head = session.begin_delivery(state.handle, true);
             let parts = [message, Bytes::new(), Bytes::new()];
-            session.remainder = Some(Box::new(Remainder { head, parts }));
+            session.remainder = Some(Box::new(Remainder {
+                head,
+                parts,
+                is_only_copy: self.reply_nonce.is_some(),
+            }));
             session.send_remainder(client.wire.frame_max, &mut client.outbox);
         }
     }

@@ -214,6 +214,7 @@ impl Amqp10Session {
             link.stop_if_settled(&mut self.client, cx);
             link.release(&mut self.client, cx);
         }
+        session.drop_remainder(&mut self.client);
         *session = Session {
             channel,
             is_ending: true,

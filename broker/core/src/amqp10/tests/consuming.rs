@@ -1,6 +1,7 @@
 //! Credit, drains, windows and outcomes of consumers.
 
 use super::*;
+use crate::discards::Discard;
 use crate::dispatch::reply_address::parse_address;
 
 #[test]
@@ -187,5 +188,30 @@ fn annotation_that_cannot_be_stored_is_an_error() {
             rig.settle(0, 0, DeliveryState::Modified(modified)),
             ["end invalid-field"]
         );
+    }
+}
+
+#[test]
+fn interrupted_message_counts_as_discarded_only_if_it_was_settled() {
+    let endings: [fn(&mut Rig) -> Vec<String>; 3] = [
+        |rig| rig.detach(1),
+        |rig| rig.send(&End { error: None }, &[]),
+        |rig| rig.send(&Close::default(), &[]),
+    ];
+    for end in endings {
+        for (mode, lost) in [(settle_mode::SETTLED, 1), (settle_mode::UNSETTLED, 0)] {
+            let mut rig = Rig::with(|it| it.window = 1);
+            rig.sender(0, "/queues/q1");
+            rig.transfer(0, &data(&[b'x'; 1000]));
+            let attach = Attach {
+                snd_settle_mode: Some(mode),
+                ..receiver(1, "/queues/q1")
+            };
+            rig.send(&attach, &[]);
+            assert_eq!(rig.allow(1, 1, false), ["more"]);
+            end(&mut rig);
+            let counters = rig.world.session(rig.client).take_counters();
+            assert_eq!(counters.discards[Discard::ConsumerGone], lost);
+        }
     }
 }
