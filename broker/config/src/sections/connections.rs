@@ -15,6 +15,7 @@ pub struct Connections {
     pub channel_max: u16,
     pub session_max: u16,
     pub link_max: u16,
+    pub permits_address_v1: bool,
     /// In milliseconds.
     pub handshake_timeout: u64,
 }
@@ -75,8 +76,8 @@ pub(super) const SECTION: Section = Section {
         key("initial_frame_max")
             .unit(Unit::Bytes)
             .about(
-                "The maximum AMQP frame size during the login. Values from 8 KiB to 1 MiB apply. \
-                 Default: 8 KiB, or 64 KiB with OAuth 2.",
+                "The maximum AMQP 0-9-1 frame size during the login. Values from 8 KiB to 1 MiB \
+                 apply. Default: 8 KiB, or 64 KiB with OAuth 2.",
             )
             .sets(|c, v| {
                 let bytes = integer(v, 0, u32::MAX.into());
@@ -99,6 +100,10 @@ pub(super) const SECTION: Section = Section {
             .default("256")
             .about("The maximum number of links per AMQP 1.0 session.")
             .sets(|c, v| put(integer(v, 1, 65_535), &mut c.connections.link_max)),
+        key("deprecated_features.permit.amqp_address_v1")
+            .default("true")
+            .about("Accept RabbitMQ's older AMQP 1.0 addresses, such as `/queue/NAME`.")
+            .sets(|c, v| put(boolean(v), &mut c.connections.permits_address_v1)),
         key("consumer_max_per_channel")
             .default("infinity")
             .about("The maximum number of consumers per channel.")

@@ -18,10 +18,6 @@ pub(super) enum Address<'a> {
 }
 
 impl<'a> Address<'a> {
-    pub(super) fn parse(text: &'a str) -> Option<Self> {
-        Self::parse_v2(text).or_else(|| Self::parse_v1(text))
-    }
-
     pub(super) fn parse_v2(text: &'a str) -> Option<Self> {
         if let Some(queue) = text.strip_prefix("/queues/") {
             return decode(queue).filter(|it| !it.is_empty()).map(Self::Queue);

@@ -44,7 +44,9 @@ impl Amqp10Session {
             None => return Ok(Destination::Anonymous),
             Some(address::MANAGEMENT) => return Ok(Destination::Management(None)),
             Some(text) => (
-                Address::parse(text).ok_or_else(|| invalid(text))?,
+                Address::parse_v2(text)
+                    .or_else(|| self.address_v1(text))
+                    .ok_or_else(|| invalid(text))?,
                 target.durable,
             ),
         };
@@ -88,7 +90,7 @@ impl Amqp10Session {
             return self.create_own_queue(DYNAMIC_PREFIX, cx);
         }
         let text = source.address.unwrap_or_default();
-        match (Address::parse_v2(text), Address::parse_v1(text)) {
+        match (Address::parse_v2(text), self.address_v1(text)) {
             (Some(Address::Queue(name)), _) | (_, Some(Address::Queue(name))) => {
                 Ok(name.as_bytes().to_vec())
             }
@@ -115,6 +117,10 @@ impl Amqp10Session {
             }
             _ => Err(invalid(text)),
         }
+    }
+
+    fn address_v1<'a>(&self, text: &'a str) -> Option<Address<'a>> {
+        Address::parse_v1(text).filter(|_| self.client.options.permits_address_v1)
     }
 
     fn declare_if_missing(

@@ -27,6 +27,8 @@ pub struct SessionOptions {
     pub session_max: u16,
     /// The maximum number of AMQP 1.0 links per session.
     pub link_max: u16,
+    /// Whether AMQP 1.0 links may use version 1 of RabbitMQ's addresses.
+    pub permits_address_v1: bool,
     /// The bytes that all AMQP 1.0 clients have published during the current alarm.
     pub alarm_bytes: Arc<AtomicUsize>,
     /// The vhost of an AMQP 1.0 client that names none.
@@ -87,6 +89,7 @@ impl Default for SessionOptions {
             channel_max: CHANNEL_MAX_DEFAULT,
             session_max: 64,
             link_max: 256,
+            permits_address_v1: true,
             alarm_bytes: Arc::default(),
             default_vhost: Arc::from("/"),
             node_name: Arc::from("warren"),

@@ -68,6 +68,7 @@ fn session_options(config: &Config, cluster_name: &str, limits: Limits) -> Sessi
         channel_max: config.connections.channel_max,
         session_max: config.connections.session_max,
         link_max: config.connections.link_max,
+        permits_address_v1: config.connections.permits_address_v1,
         default_vhost: config.defaults.vhost.as_str().into(),
         node_name: config.node_name.as_str().into(),
         heartbeat: config.connections.heartbeat_secs,

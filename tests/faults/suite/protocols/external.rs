@@ -117,6 +117,7 @@ pub(super) fn protocol_client_amqp_go(context: &Context, _: &Runtime) -> Result<
     node.set("WARREN_NODE_NAME", "rabbit");
     node.set("WARREN_LOAD_DEFINITIONS", file("definitions.json"));
     node.set("WARREN_AUTH_MECHANISMS", "PLAIN,ANONYMOUS,EXTERNAL");
+    node.set("WARREN_DEPRECATED_FEATURES_PERMIT_AMQP_ADDRESS_V1", "false");
     node.set("WARREN_AUTH_BACKENDS", "internal,oauth2");
     node.set("WARREN_AUTH_OAUTH2_RESOURCE_SERVER_ID", "rabbitmq");
     // The suite signs its tokens with this key.

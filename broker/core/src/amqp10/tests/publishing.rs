@@ -182,3 +182,13 @@ fn deleted_queue_detaches_its_links() {
     );
     assert_eq!(rig.transfer(0, &data(b"a")), ["detach resource-deleted"]);
 }
+
+#[test]
+fn older_addresses_can_be_forbidden() {
+    let mut rig = Rig::with(|it| it.world.options.permits_address_v1 = false);
+    let refused = ["refusal", "detach invalid-field"];
+    assert_eq!(rig.sender(0, "new"), refused);
+    assert_eq!(rig.receiver(1, "/queue/new"), refused);
+    assert!(!rig.has_queue("new"));
+    assert_eq!(rig.receiver(2, "/queues/q1"), ["attach"]);
+}
