@@ -160,6 +160,8 @@ impl Listing {
                 if bytes.is_none() && context.bodies.want(queue.id.0, id, place, len) {
                     return false;
                 }
+                let bytes = bytes.map(|it| queue.annotated(id, it));
+                let len = bytes.as_ref().map_or(len, |it| it.len() as u32);
                 let parts = bytes.as_deref().and_then(MessageParts::decode);
                 let copy = Bytes::copy_from_slice;
                 self.found.push(WaitingMessage {

@@ -2,6 +2,7 @@
 //!
 //! Invariant: each query examines a bounded number of messages.
 
+use bytes::Bytes;
 use warren_cluster_core::ids::{Instant, Time};
 use warren_cluster_core::machine::Context;
 
@@ -228,7 +229,11 @@ impl Shard {
                 // The disk reads the next part while this one is being sent.
                 return (!found.is_empty()).then_some(Response::Messages(found));
             }
-            bytes += len as usize;
+            let message = match self.slots.get(queue) {
+                Some(slot) => message.map(|it| slot.queue.annotated(entry.id, it)),
+                None => message,
+            };
+            bytes += message.as_ref().map_or(len as usize, Bytes::len);
             found.push(SavedMessage {
                 queue,
                 id: entry.id,
