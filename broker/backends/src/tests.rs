@@ -329,7 +329,7 @@ async fn additional_issuer_applies_only_to_its_own_provider() {
 #[tokio::test]
 async fn token_that_expires_during_the_download_of_its_key_is_refused() {
     let server = mock::Server::start(None, |_| {
-        // The token has at most one millisecond left, and a longer pause changes nothing.
+        // tidy: allow sleep: the token has one millisecond left; a longer pause changes nothing.
         std::thread::sleep(Duration::from_millis(2));
         mock::response(200, json!({"keys": [jwk(2)]}).to_string())
     });

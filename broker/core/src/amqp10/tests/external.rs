@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::auth::{LoginError, LoginKind};
+use crate::definitions::UserKey;
 use crate::session::tests::external::{answer, remote_user, token};
 
 const FORBIDDEN: &str = "detach unauthorized-access";
@@ -159,5 +160,21 @@ fn management_requests_wait_for_their_decisions() {
     ] {
         assert_eq!(rig.transfer(MANAGEMENT, &request(line, &[])), NOTHING);
         assert_eq!(decide(&mut rig, decision), [status], "{line}");
+    }
+}
+
+#[test]
+fn channel_limit_of_an_internal_user_does_not_apply_to_a_token() {
+    for (identity, last) in [
+        (None, "close resource-limit-exceeded"),
+        (Some(token("guest", "read:*/*")), "begin"),
+    ] {
+        let mut rig = Rig::unconnected();
+        let mut row = rig.world.topology.user("guest").unwrap().row.clone();
+        row.limits.channels_max = Some(0);
+        rig.world
+            .put(UserKey { name: "guest" }.encode(), row.encode());
+        rig.identity = identity;
+        assert_eq!(rig.connect("guest", None), ["sasl 0", "open", last]);
     }
 }
