@@ -1,6 +1,7 @@
 //! A simulated node: the real lane, topology and sessions, without threads, sockets or files. The
 //! simulator steps these parts in any order.
 
+mod backend;
 mod backup;
 mod driver;
 mod links;
@@ -17,6 +18,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::{Buf, BytesMut};
+use warren_broker_core::amqp10::Amqp10Session;
 use warren_broker_core::client::{Client, ClientSession, SessionOptions};
 use warren_broker_core::dispatch::policy_updates::PolicyUpdates;
 use warren_broker_core::dispatch::reply_address::ReplyAddress;
@@ -423,10 +425,10 @@ impl Node {
         self.inputs.push_back(Input::Stop);
     }
 
-    /// Creates the session for a new AMQP 0-9-1 connection.
+    /// Creates the session for a new connection to the AMQP port.
     pub fn open_session(&mut self, now: Instant, seed: u64) -> SessionId {
         self.open_client(now, seed, Protocol::Amqp091, |client| {
-            Box::new(AmqpSession::new(client, None))
+            Box::new(AmqpSession::new(client, Some(Amqp10Session::boxed)))
         })
     }
 
@@ -452,6 +454,9 @@ impl Node {
             events: VecDeque::new(),
             lost: false,
         });
+        if let Some(user) = backend::user(seed) {
+            served.session.trust(user);
+        }
         if self.alarm.is_some() {
             served.events.push_back(Event::Blocked(self.alarm.clone()));
         }
@@ -519,6 +524,7 @@ impl Node {
             }
             session.pump(now, &env, &mut work);
         }
+        served.events.extend(backend::decisions(&work));
         let is_over = served.lost && session.is_over();
         self.submit(id, &mut work);
         self.keep_session(id, served, is_over);

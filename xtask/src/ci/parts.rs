@@ -60,6 +60,12 @@ const MODES: &[Mode] = &[
         gate_seeds: 10,
         seeds_per_part: 500,
     },
+    Mode {
+        name: "amqp10",
+        flag: Some("--amqp10"),
+        gate_seeds: 5,
+        seeds_per_part: 1_000,
+    },
 ];
 const LONG_SEEDS: u64 = 1_000;
 
@@ -174,6 +180,7 @@ pub(super) fn long(workspace: &Workspace, sim_profile: &str) -> Vec<Part> {
         ),
         upgrades(workspace, "[long]", &RELEASES[..RELEASES.len() - 1]),
         real("docker", "Docker files", own(&["docker"])),
+        real("auth", "authentication backends", own(&["auth"])),
         real("deploy-files", "deployment files", own(&["deploy"])),
         real(
             "deploy-servers",

@@ -11,7 +11,11 @@ use crate::values::{boolean, integer, integer_or_infinity, one_of};
 pub struct Connections {
     pub heartbeat_secs: u16,
     pub frame_max: u32,
+    pub(crate) initial_frame_max: Option<u32>,
     pub channel_max: u16,
+    pub session_max: u16,
+    pub link_max: u16,
+    pub permits_address_v1: bool,
     /// In milliseconds.
     pub handshake_timeout: u64,
 }
@@ -69,6 +73,16 @@ pub(super) const SECTION: Section = Section {
                 let bytes = integer(v, 4096, (1 << 31) - 1);
                 put(bytes, &mut c.connections.frame_max)
             }),
+        key("initial_frame_max")
+            .unit(Unit::Bytes)
+            .about(
+                "The maximum AMQP 0-9-1 frame size during the login. Values from 8 KiB to 1 MiB \
+                 apply. Default: 8 KiB, or 64 KiB with OAuth 2.",
+            )
+            .sets(|c, v| {
+                let bytes = integer(v, 0, u32::MAX.into());
+                put(bytes.map(Some), &mut c.connections.initial_frame_max)
+            }),
         key("max_message_size")
             .default("16MiB")
             .unit(Unit::Bytes)
@@ -78,6 +92,18 @@ pub(super) const SECTION: Section = Section {
             .default("2047")
             .about("The maximum number of channels per connection.")
             .sets(|c, v| put(integer(v, 1, 65_535), &mut c.connections.channel_max)),
+        key("session_max_per_connection")
+            .default("64")
+            .about("The maximum number of sessions per AMQP 1.0 connection.")
+            .sets(|c, v| put(integer(v, 1, 65_535), &mut c.connections.session_max)),
+        key("link_max_per_session")
+            .default("256")
+            .about("The maximum number of links per AMQP 1.0 session.")
+            .sets(|c, v| put(integer(v, 1, 65_535), &mut c.connections.link_max)),
+        key("deprecated_features.permit.amqp_address_v1")
+            .default("true")
+            .about("Accept RabbitMQ's older AMQP 1.0 addresses, such as `/queue/NAME`.")
+            .sets(|c, v| put(boolean(v), &mut c.connections.permits_address_v1)),
         key("consumer_max_per_channel")
             .default("infinity")
             .about("The maximum number of consumers per channel.")

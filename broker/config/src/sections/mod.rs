@@ -9,6 +9,7 @@
 
 pub mod amqp_client;
 pub(crate) mod audit;
+pub mod auth;
 pub(crate) mod backup;
 pub(crate) mod cluster;
 pub(crate) mod connections;
@@ -39,10 +40,16 @@ pub(crate) const SECTIONS: &[Section] = &[
     tls::PROMETHEUS_SECTION,
     tls::WEB_MQTT_SECTION,
     tls::WEB_STOMP_SECTION,
+    tls::WEB_AMQP_SECTION,
     tls::LOGIN_SECTION,
     formation::SECTION,
     cluster::SECTION,
     users::SECTION,
+    auth::SECTION,
+    auth::oauth2::SECTION,
+    auth::console::SECTION,
+    auth::ldap::SECTION,
+    auth::http::SECTION,
     connections::SECTION,
     protocols::SECTION,
     mqtt::SECTION,
@@ -51,6 +58,7 @@ pub(crate) const SECTIONS: &[Section] = &[
     stomp::SECTION,
     protocols::STOMP_SECTION,
     protocols::WEB_STOMP_SECTION,
+    protocols::WEB_AMQP_SECTION,
     limits::SECTION,
     storage::SECTION,
     backup::SECTION,

@@ -24,7 +24,7 @@ pub struct Credentials<'a> {
 }
 
 impl Mechanism {
-    /// The mechanisms that `connection.start` offers by default.
+    /// The mechanisms that the server offers by default.
     pub const DEFAULT: [Self; 2] = [Self::Plain, Self::AmqPlain];
 
     #[must_use]

@@ -37,6 +37,8 @@ pub struct SessionInfo {
     pub blocked_reason: Option<Box<str>>,
     /// The user's name, which is empty until the connection is open.
     pub user: Arc<str>,
+    /// The realm of an external user.
+    pub realm: Option<Arc<str>>,
     pub vhost: Arc<str>,
     pub mechanism: &'static str,
     /// The encoded entries of the table that the client sent.
@@ -49,8 +51,8 @@ pub struct SessionInfo {
     pub channels: Vec<ChannelInfo>,
     /// MQTT's client identifier.
     pub client_id: Option<Arc<str>>,
-    /// The error for which the server has closed an MQTT or STOMP connection. Their clients often
-    /// show only that the connection was lost.
+    /// The error for which the server has closed the connection, except in AMQP 0-9-1. Clients
+    /// often show only that the connection was lost.
     pub failure: Option<String>,
 }
 
@@ -73,6 +75,7 @@ impl SessionInfo {
             state: State::Closed,
             blocked_reason: None,
             user,
+            realm: None,
             vhost,
             mechanism: "",
             client_properties: Bytes::new(),
@@ -100,6 +103,22 @@ pub struct ChannelInfo {
     pub messages_unconfirmed: u64,
     pub messages_uncommitted: u64,
     pub acks_uncommitted: usize,
+    /// The AMQP 1.0 link that the channel stands for.
+    pub link: Option<Box<LinkInfo>>,
+}
+
+#[derive(Clone, Debug)]
+pub struct LinkInfo {
+    /// The channel number of the link's session.
+    pub session: u16,
+    pub handle: u32,
+    pub name: Arc<str>,
+    /// The address of the broker's end. It is empty for a link without a target.
+    pub address: Arc<str>,
+    /// The client is the sender.
+    pub is_incoming: bool,
+    pub delivery_count: u32,
+    pub credit: u32,
 }
 
 pub(super) fn snapshot(session: &impl Handler) -> SessionInfo {
@@ -108,6 +127,7 @@ pub(super) fn snapshot(session: &impl Handler) -> SessionInfo {
     let (user, vhost) = (Arc::clone(&principal.user), Arc::clone(&principal.vhost));
     let mut info = SessionInfo {
         protocol: client.protocol,
+        realm: principal.realm().cloned(),
         is_websocket: client.is_websocket,
         state: state(session),
         blocked_reason: endpoint.flow.reason.clone(),

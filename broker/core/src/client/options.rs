@@ -1,9 +1,11 @@
 //! The limits and settings of client connections.
 
+use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, OnceLock};
 
 use warren_protocol::limits::{
-    CHANNEL_MAX_DEFAULT, FRAME_MAX_BYTES_DEFAULT, HEARTBEAT_SECONDS_DEFAULT,
+    CHANNEL_MAX_DEFAULT, FRAME_MAX_BYTES_BEFORE_TUNE, FRAME_MAX_BYTES_DEFAULT,
+    HEARTBEAT_SECONDS_DEFAULT,
 };
 
 use super::{ChannelLimit, MemoryBudget};
@@ -17,8 +19,21 @@ pub struct SessionOptions {
     pub endpoint: Arc<EndpointOptions>,
     /// The maximum frame size that the server offers, in bytes.
     pub frame_max: u32,
+    /// The maximum frame size during the login, in bytes.
+    pub initial_frame_max: u32,
     /// The maximum number of open channels that the server offers.
     pub channel_max: u16,
+    /// The maximum number of AMQP 1.0 sessions per connection.
+    pub session_max: u16,
+    /// The maximum number of AMQP 1.0 links per session.
+    pub link_max: u16,
+    /// Whether AMQP 1.0 links may use version 1 of RabbitMQ's addresses.
+    pub permits_address_v1: bool,
+    /// The bytes that all AMQP 1.0 clients have published during the current alarm.
+    pub alarm_bytes: Arc<AtomicUsize>,
+    /// The vhost of an AMQP 1.0 client that names none.
+    pub default_vhost: Arc<str>,
+    pub node_name: Arc<str>,
     /// The heartbeat interval that the server proposes, in seconds. The client's choice applies. 0
     /// means no heartbeats.
     pub heartbeat: u16,
@@ -59,6 +74,8 @@ pub struct SessionOptions {
     pub channel_limit: Option<Arc<ChannelLimit>>,
     /// The SASL mechanisms that the server offers.
     pub mechanisms: Vec<Mechanism>,
+    /// AMQP 1.0 offers `ANONYMOUS` even if `mechanisms` lacks it.
+    pub amqp10_adds_anonymous: bool,
     /// Verifies logins. Without one, each session verifies its own login.
     pub authenticator: Option<Arc<dyn Authenticator>>,
 }
@@ -68,7 +85,14 @@ impl Default for SessionOptions {
         Self {
             endpoint: Arc::default(),
             frame_max: FRAME_MAX_BYTES_DEFAULT,
+            initial_frame_max: FRAME_MAX_BYTES_BEFORE_TUNE,
             channel_max: CHANNEL_MAX_DEFAULT,
+            session_max: 64,
+            link_max: 256,
+            permits_address_v1: true,
+            alarm_bytes: Arc::default(),
+            default_vhost: Arc::from("/"),
+            node_name: Arc::from("warren"),
             heartbeat: HEARTBEAT_SECONDS_DEFAULT,
             handshake_timeout_ms: 10_000,
             close_timeout_ms: 10_000,
@@ -87,6 +111,7 @@ impl Default for SessionOptions {
             server_properties: OnceLock::new(),
             loopback_users: vec!["guest".to_owned()],
             mechanisms: Mechanism::DEFAULT.into(),
+            amqp10_adds_anonymous: true,
             anonymous_login: Some(Login {
                 user: "guest".to_owned(),
                 password: b"guest".to_vec(),

@@ -6,6 +6,7 @@
 
 mod declare;
 mod locked_name;
+mod permissions;
 pub(super) mod remote_lookup;
 pub(super) mod table;
 
@@ -364,6 +365,7 @@ impl Channel {
             Mode::Transaction(transaction) => (0, transaction.messages, transaction.settles()),
         };
         ChannelInfo {
+            link: None,
             number: self.number,
             incarnation: self.producer.incarnation,
             confirm: matches!(self.mode, Mode::Confirm(_)),

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - A page contains only applied messages, so all replicas return the same message for an offset.
-//! - A step examines a bounded number of bytes.
+//! - A step examines a bounded number of bytes. The cost of filter expressions counts as bytes.
 //! - A read is answered within twice [`WAIT_MILLIS`]. The read of a consumer that is gone
 //!   therefore needs no cancellation.
 
@@ -10,13 +10,14 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use warren_cluster_core::ids::{Instant, Time};
-use warren_cluster_core::machine::{Bodies, Context, Malformed};
+use warren_cluster_core::machine::{Context, Malformed};
 
 use super::block;
 use super::request::{
     Entry, Position, Read, Requester, Source, StreamAnswer, StreamInput, StreamRequest,
 };
 use crate::ids::QueueId;
+use crate::message::filter::Evaluation;
 use crate::shard::effect::Effect;
 use crate::shard::input::Input;
 use crate::shard::queue::stream::{Block, Stream};
@@ -68,6 +69,7 @@ struct Page<'a> {
     entries: Vec<Entry>,
     bytes: usize,
     examined: usize,
+    evaluation: Evaluation,
 }
 
 impl Reads {
@@ -129,7 +131,11 @@ impl Reads {
                     self.ready.push_back(pending);
                     continue;
                 }
-                let answer = empty_page(pending.read.from);
+                let answer = match pending.read.source {
+                    // It waits for the disk. An empty page would mean the end of the stream.
+                    Source::LeaderNow => StreamAnswer::Elsewhere,
+                    Source::Nearest | Source::Leader => empty_page(pending.read.from),
+                };
                 context.effects.push(pending.requester.answer(answer));
             }
         }
@@ -178,7 +184,7 @@ impl Pending {
             });
         };
         let progress = queue.stream().map_or(Progress::AtEnd, |stream| {
-            read_page(self.queue, stream, &self.read, examined, context.bodies)
+            read_page(self.queue, stream, &self.read, examined, context)
         });
         let now = context.now.mono;
         match progress {
@@ -205,14 +211,16 @@ fn read_page(
     stream: &Stream,
     read: &Read,
     examined: &mut usize,
-    bodies: &mut dyn Bodies,
+    context: &mut Context<'_, Effect>,
 ) -> Progress {
+    let bodies = &mut *context.bodies;
     let mut page = Page {
         read,
         next: read.from,
         entries: Vec::new(),
         bytes: 0,
         examined: 0,
+        evaluation: Evaluation::at(context.now.wall.0),
     };
     let mut offset = read.from.offset;
     if read.from.not_before > Time(0) {
@@ -246,6 +254,9 @@ fn read_page(
     *examined += page.examined;
     if page.next.offset == read.from.offset {
         return stopped;
+    }
+    if read.source == Source::LeaderNow && page.next.offset == stream.next {
+        page.next.hint = Position::NO_HINT;
     }
     let Page { entries, next, .. } = page;
     Progress::Answer(StreamAnswer::Page { entries, next })
@@ -285,7 +296,9 @@ impl Page<'_> {
             }
             self.next.not_before = Time(0);
             let filter = self.read.filter.as_ref();
-            if filter.is_none_or(|filter| filter.matches(message)) {
+            let is_wanted = filter.is_none_or(|it| it.matches(message, &mut self.evaluation));
+            self.examined += std::mem::take(&mut self.evaluation.cost);
+            if is_wanted {
                 self.bytes += message.len();
                 self.entries.push(Entry {
                     offset: offset - 1,

@@ -23,7 +23,8 @@ use super::QueueDiscards;
 use super::history::{Figure, Pending, Series};
 use super::protocols::{ProtocolLabel, ProtocolTotals};
 use super::report::{
-    ById, Channel, Churn, Connection, Consumer, Counters, SocketCounts, Target, Tls, VhostTotals,
+    ById, Channel, Churn, Connection, Consumer, Counters, Link, SocketCounts, Target, Tls,
+    VhostTotals,
 };
 use super::table::Table;
 
@@ -196,7 +197,7 @@ impl Ledger {
             if let Some((_, channel)) = &mut channel {
                 add_target(channel, Some(name.as_bytes()), QueueId(0), &traffic);
             }
-            let is_topic = protocol != ProtocolLabel::Amqp091
+            let is_topic = !matches!(protocol, ProtocolLabel::Amqp091 | ProtocolLabel::Amqp10)
                 && is_topic_exchange(topology, vhost, name.as_bytes());
             let counts = self.exchanges.entry((Arc::clone(vhost), name)).or_default();
             counts.traffic += &traffic;
@@ -309,6 +310,7 @@ fn connection(id: SessionId, info: &SessionInfo, endpoint: SocketInfo) -> Connec
         session: id.0,
         name: format!("{peer} -> {local}"),
         user: info.user.to_string(),
+        realm: info.realm.as_deref().map(String::from),
         vhost: info.vhost.to_string(),
         mechanism: info.mechanism.to_owned(),
         client_properties: info.client_properties.clone(),
@@ -387,6 +389,17 @@ fn channel(info: &ChannelInfo, before: Option<Channel>) -> Channel {
         unconfirmed: info.messages_unconfirmed,
         messages_uncommitted: info.messages_uncommitted,
         acks_uncommitted: info.acks_uncommitted as u64,
+        link: info.link.as_deref().map(|link| {
+            Box::new(Link {
+                session: link.session.into(),
+                handle: link.handle,
+                name: link.name.to_string(),
+                address: link.address.to_string(),
+                is_incoming: link.is_incoming,
+                delivery_count: link.delivery_count,
+                credit: link.credit,
+            })
+        }),
         ..before.unwrap_or_default()
     }
 }

@@ -1,0 +1,479 @@
+//! Checks a login with each backend in turn, and asks backends for permissions (decision 0140).
+//!
+//! Invariants:
+//! - The first entry that accepts a login decides its permissions. As in RabbitMQ, an unavailable
+//!   backend passes the login on. A throttled one does not.
+//! - If a backend cannot be asked and no other one accepts the login, the refusal is temporary.
+
+use std::hash::BuildHasher as _;
+use std::net::IpAddr;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use tokio::time::{Instant, sleep_until, timeout};
+use warren_backends::{Attempt, Backends, Failure, MAINTENANCE_PERIOD, Trace};
+use warren_broker_core::auth::external::{self, ExternalUser, Inquiry, Question};
+use warren_broker_core::auth::identity::Identity;
+use warren_broker_core::auth::need::Need;
+use warren_broker_core::auth::subject::Subject;
+use warren_broker_core::auth::{self, Login, LoginError, LoginKind, LoginRequest, password};
+use warren_broker_core::endpoint::event::Event;
+use warren_broker_core::exception::Exception;
+use warren_broker_core::ids::SessionId;
+use warren_broker_core::node::NODE;
+use warren_broker_core::topology::Topology;
+use warren_config::Config;
+use warren_config::auth::{Backend, Entry};
+
+use super::guesses::Guess;
+use super::{Logins, Protocol};
+use crate::broker::Broker;
+use crate::broker::events::now_millis;
+
+/// The number of vhosts that one call of the HTTP API asks a backend about at a time.
+const VHOSTS_AT_ONCE: usize = 8;
+
+pub(super) struct External {
+    backends: Backends,
+    /// The receiver of decisions.
+    broker: Weak<Broker>,
+}
+
+/// A failed login, with the backends' reasons for the log.
+pub(super) struct Refusal {
+    pub(super) error: LoginError,
+    pub(super) reason: String,
+}
+
+impl From<LoginError> for Refusal {
+    fn from(error: LoginError) -> Self {
+        let reason = error.to_string();
+        Self { error, reason }
+    }
+}
+
+impl From<Failure> for Refusal {
+    fn from(failure: Failure) -> Self {
+        let error = match failure {
+            Failure::Refused(_) => LoginError::Refused,
+            Failure::Unavailable(_) => LoginError::Unavailable,
+        };
+        let reason = failure.to_string();
+        Self { error, reason }
+    }
+}
+
+/// Reads the files of the external backends, if there are any.
+pub fn load_backends(config: &Config) -> anyhow::Result<Option<Backends>> {
+    let backends = Backends::new(&config.auth, |tls| {
+        let versions = tls.versions.as_deref().unwrap_or(rustls::ALL_VERSIONS);
+        let client = crate::tls::client_config(&tls.files, versions, tls.depth);
+        let mut client = client.map_err(|it| format!("{it:#}"))?;
+        if tls.reuses_sessions == Some(false) {
+            client.resumption = rustls::client::Resumption::disabled();
+        }
+        Ok(client)
+    });
+    backends.map_err(anyhow::Error::msg)
+}
+
+impl Protocol {
+    pub(super) fn is_api(self) -> bool {
+        matches!(self, Self::Http | Self::Grpc)
+    }
+}
+
+impl Logins {
+    pub(super) fn backends(&self) -> Option<&Backends> {
+        self.external.get().map(|it| &it.backends)
+    }
+
+    fn broker(&self) -> Option<Arc<Broker>> {
+        self.external.get()?.broker.upgrade()
+    }
+
+    /// Covers the parameters of the provider's request, and the internal user's password hash.
+    fn denial_key(&self, topology: &Topology, entry: Entry, request: &LoginRequest) -> u64 {
+        let login = &request.login;
+        self.sources.hash_one((
+            self.fingerprint(login, topology.user(&login.user)),
+            [entry.authn, entry.authz].map(Backend::name),
+            request.kind == LoginKind::Certificate,
+            &request.client,
+        ))
+    }
+
+    fn chain(&self, protocol: Protocol) -> &[Entry] {
+        match self.backends() {
+            Some(backends) => backends.chain(protocol.is_api()),
+            None => &[Entry::INTERNAL],
+        }
+    }
+
+    /// Accepts a login if the first backend that applies can do so without waiting.
+    pub(super) fn at_once(
+        &self,
+        topology: &Topology,
+        protocol: Protocol,
+        login: &Login,
+        from: IpAddr,
+    ) -> Option<Identity> {
+        if self.backends().is_none() {
+            return self.accept_password(topology, login, from);
+        }
+        let first = *self
+            .entries_for(topology, protocol, login, LoginKind::Password)
+            .first()?;
+        if first == Entry::INTERNAL {
+            return self.accept_password(topology, login, from);
+        }
+        let user = self
+            .backends()?
+            .accept_token(first, &login.password, topology, now_millis())?;
+        self.admit(user, from).ok()
+    }
+
+    /// The entries that could accept this login, in the order in which to ask them. The login of an
+    /// external user must not count as a wrong guess of an internal password.
+    fn entries_for(
+        &self,
+        topology: &Topology,
+        protocol: Protocol,
+        login: &Login,
+        kind: LoginKind,
+    ) -> Vec<Entry> {
+        let row = topology.user(&login.user).map(|it| &it.row);
+        let row = row.filter(|it| !it.password_hash.is_empty());
+        let (backends, is_token) = (self.backends(), auth::is_token(&login.password));
+        let applies = |entry: &Entry| match (entry.authn, kind) {
+            (backend, LoginKind::Token) => backend == Backend::OAuth2,
+            (Backend::OAuth2, _) => is_token,
+            (Backend::Internal, LoginKind::Password) => row.is_some() || backends.is_none(),
+            _ => true,
+        };
+        // Clients send tokens under any name, which is often `guest`.
+        let is_foreign_token = is_token
+            && row.is_some_and(|it| {
+                password::is_costly(it.algorithm) || password::check(it, &login.password).is_err()
+            });
+        let chain = self.chain(protocol).iter().copied().filter(applies);
+        let (last, mut entries): (Vec<Entry>, Vec<Entry>) = chain.partition(|entry| {
+            (is_foreign_token && entry.authn == Backend::Internal)
+                || backends.is_some_and(|it| it.is_hanging(*entry))
+        });
+        entries.extend(last);
+        entries
+    }
+
+    /// Waits until a login may be sent to a server. Certificates and tokens cannot be guessed.
+    async fn await_turn(
+        &self,
+        request: &LoginRequest,
+        from: IpAddr,
+    ) -> Result<Option<Guess<'_>>, LoginError> {
+        let (login, now) = (&request.login, Instant::now());
+        if request.kind != LoginKind::Password || auth::is_token(&login.password) {
+            return Ok(None);
+        }
+        // Directories ignore case and repeated spaces.
+        let name = login.user.to_lowercase().replace(char::is_whitespace, "");
+        let guess =
+            self.guesses
+                .begin(self.source(&name, from), self.fingerprint(login, None), now)?;
+        if let Some(turn) = guess.as_ref().map(|it| it.turn).filter(|it| *it > now) {
+            sleep_until(turn).await;
+        }
+        Ok(guess)
+    }
+
+    fn admit(&self, user: ExternalUser, from: IpAddr) -> Result<Identity, LoginError> {
+        auth::check_loopback(&user.name, &self.loopback_users, from)?;
+        Ok(Identity::External(Arc::new(user)))
+    }
+}
+
+impl Broker {
+    /// Enables the configured backends. This must precede the first login.
+    pub fn start_backends(self: &Arc<Self>) -> anyhow::Result<()> {
+        let Some(backends) = load_backends(&self.config)? else {
+            return Ok(());
+        };
+        let broker = Arc::downgrade(self);
+        self.logins
+            .external
+            .get_or_init(|| External { backends, broker });
+        let logins = Arc::clone(&self.logins);
+        tokio::spawn(async move {
+            let mut period = tokio::time::interval(MAINTENANCE_PERIOD);
+            period.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+            while let Some(backends) = logins.backends() {
+                period.tick().await;
+                backends.maintain().await;
+            }
+        });
+        Ok(())
+    }
+
+    /// `None` if only internal users can log in.
+    pub fn backends(&self) -> Option<&Backends> {
+        self.logins.backends()
+    }
+
+    /// Whether internal users can use the APIs with their own permissions.
+    pub fn apis_accept_internal_users(&self) -> bool {
+        self.logins.chain(Protocol::Http).contains(&Entry::INTERNAL)
+    }
+
+    /// Returns the identity, and the entry of the chain that has accepted the login.
+    pub(super) async fn check_chain(
+        &self,
+        protocol: Protocol,
+        request: &LoginRequest,
+        from: IpAddr,
+        trace: &mut Trace,
+    ) -> Result<(Identity, Entry), Refusal> {
+        let mut refusals = Vec::<(Backend, Refusal)>::new();
+        let entries =
+            self.logins
+                .entries_for(&self.topology(), protocol, &request.login, request.kind);
+        let mut guess: Option<Guess<'_>> = None;
+        let mut denied = Vec::new();
+        for (at, &entry) in entries.iter().enumerate() {
+            let (name, is_remote) = (entry.authn.name(), entry.authn.is_remote());
+            trace.note(|| format!("asking the {name} backend"));
+            if is_remote && guess.is_none() {
+                guess = self.logins.await_turn(request, from).await?;
+            }
+            let checked = if is_remote && at + 1 < entries.len() {
+                let key = self.logins.denial_key(&self.topology(), entry, request);
+                let checked = self
+                    .check_within_limit((entry, key), request, from, trace)
+                    .await;
+                if checked.as_ref().is_err_and(|it| !it.error.is_temporary()) {
+                    denied.push(key);
+                }
+                checked
+            } else {
+                self.check_entry(entry, request, from, trace).await
+            };
+            if let Some(guess) = &mut guess
+                && !checked.as_ref().is_err_and(|it| it.error.is_temporary())
+            {
+                guess.is_right = Some(checked.is_ok());
+            }
+            match checked {
+                Ok(identity) => {
+                    if entry.authn == Backend::Internal {
+                        for key in denied {
+                            self.logins.denials.remember(key);
+                        }
+                    }
+                    return Ok((identity, entry));
+                }
+                Err(refusal)
+                    if self.backends().is_none()
+                        || matches!(refusal.error, LoginError::Throttled | LoginError::Busy) =>
+                {
+                    return Err(refusal);
+                }
+                Err(refusal) => {
+                    trace.note(|| format!("{name}: {}", refusal.reason));
+                    refusals.push((entry.authn, refusal));
+                }
+            }
+        }
+        drop(guess);
+        Err(self.refuse(protocol, request, from, &refusals).await)
+    }
+
+    /// Asks a remote entry, but leaves time for the later ones. A late request continues, so that
+    /// the node learns of a timeout, and of a denial that no longer applies.
+    async fn check_within_limit(
+        &self,
+        (entry, key): (Entry, u64),
+        request: &LoginRequest,
+        from: IpAddr,
+        trace: &mut Trace,
+    ) -> Result<Identity, Refusal> {
+        let usual = Duration::from_millis(self.config.connections.handshake_timeout / 4 * 3);
+        let limit = self.logins.denials.wait_limit(key, usual);
+        let broker = self.logins.broker().ok_or(LoginError::Busy)?;
+        let (request, mut steps) = (request.clone(), trace.clone());
+        let checking = tokio::spawn(async move {
+            let checked = broker.check_entry(entry, &request, from, &mut steps).await;
+            if checked.is_ok() {
+                broker.logins.denials.forget(key);
+            }
+            (checked, steps)
+        });
+        let Ok(ended) = timeout(limit, checking).await else {
+            let cause = format!("no response within {} ms", limit.as_millis());
+            return Err(Failure::Unavailable(cause).into());
+        };
+        let (checked, steps) = ended.map_err(|_| LoginError::Busy)?;
+        *trace = steps;
+        checked
+    }
+
+    /// Combines the refusals of all entries.
+    async fn refuse(
+        &self,
+        protocol: Protocol,
+        request: &LoginRequest,
+        from: IpAddr,
+        refusals: &[(Backend, Refusal)],
+    ) -> Refusal {
+        let mut error = refusals
+            .iter()
+            .map(|it| it.1.error)
+            .find(|it| it.is_temporary());
+        let reason = Vec::from_iter(
+            refusals
+                .iter()
+                .map(|it| format!("{}: {}", it.0.name(), it.1.reason)),
+        )
+        .join("; ");
+        // Guesses for an unknown name are throttled like those for an internal user, so that the
+        // responses do not reveal which users exist.
+        let has_internal = self
+            .logins
+            .chain(protocol)
+            .iter()
+            .any(|it| it.authn == Backend::Internal);
+        let was_skipped = has_internal && refusals.iter().all(|it| it.0 != Backend::Internal);
+        if was_skipped
+            && error.is_none()
+            && request.kind == LoginKind::Password
+            && !auth::is_token(&request.login.password)
+        {
+            error = self.check_in_turn(&request.login, from).await.err();
+        }
+        let error = error.unwrap_or(LoginError::Refused);
+        if reason.is_empty() {
+            error.into()
+        } else {
+            Refusal { error, reason }
+        }
+    }
+
+    async fn check_entry(
+        &self,
+        entry: Entry,
+        request: &LoginRequest,
+        address: IpAddr,
+        trace: &mut Trace,
+    ) -> Result<Identity, Refusal> {
+        let mut account = None;
+        if entry.authn == Backend::Internal {
+            let identity = self.check_internal(request, address).await?;
+            if entry == Entry::INTERNAL {
+                return Ok(identity);
+            }
+            account = identity.account().cloned();
+        }
+        let (backends, topology) = (
+            self.backends().ok_or(LoginError::Refused)?,
+            self.topology.load_full(),
+        );
+        let attempt = Attempt {
+            request,
+            address,
+            topology: &topology,
+            now: now_millis(),
+        };
+        let user = Box::pin(backends.log_in(entry, account, attempt, trace)).await?;
+        Ok(self.logins.admit(user, address)?)
+    }
+
+    async fn check_internal(
+        &self,
+        request: &LoginRequest,
+        from: IpAddr,
+    ) -> Result<Identity, LoginError> {
+        let login = &request.login;
+        if request.kind == LoginKind::Certificate {
+            let user = self
+                .topology()
+                .user(&login.user)
+                .cloned()
+                .ok_or(LoginError::UnknownUser)?;
+            return auth::admit(&user, &self.logins.loopback_users, from);
+        }
+        // Without other backends, `at_once` has tried this already.
+        let known = self
+            .backends()
+            .and_then(|_| self.logins.accept_password(&self.topology(), login, from));
+        match known {
+            Some(identity) => Ok(identity),
+            None => self.check_in_turn(login, from).await,
+        }
+    }
+
+    /// Puts a question to a backend, and sends the decision to the session or operation.
+    #[cold]
+    pub(crate) fn ask_backend(&self, session: SessionId, inquiry: Inquiry) {
+        let Some(broker) = self.logins.broker() else {
+            return;
+        };
+        tokio::spawn(async move {
+            let Inquiry {
+                authorizer,
+                question,
+                token,
+            } = inquiry;
+            let decision = authorizer.decide(&question).await.ok().map(|it| it.0);
+            let event = Event::Authorized { token, decision };
+            if session == NODE {
+                broker.operations.settle(event);
+            } else {
+                broker.sessions.put(session, [event]);
+            }
+        });
+    }
+
+    /// Checks a permission outside a session.
+    pub(crate) async fn check_permission(
+        &self,
+        subject: &Subject,
+        vhost: &Arc<str>,
+        need: Need<'_>,
+    ) -> Result<(), Exception> {
+        let known = subject.allows(&self.topology(), vhost, need);
+        let is_allowed = match known {
+            Ok(is_allowed) => is_allowed,
+            Err(authorizer) => {
+                let question = Question::new(vhost, Some(need.into()));
+                let decided = authorizer.decide(&question).await;
+                decided.map_err(|_| external::unavailable())?.0.is_allowed
+            }
+        };
+        is_allowed
+            .then_some(())
+            .ok_or_else(|| need.refusal(subject.name(), vhost))
+    }
+}
+
+/// Asks the user's backend about these vhosts, so that [`Identity::may_enter`] knows them.
+pub async fn with_vhosts(identity: Identity, vhosts: Vec<Arc<str>>) -> Result<Identity, Exception> {
+    let Identity::External(mut user) = identity else {
+        return Ok(identity);
+    };
+    if let Some(authorizer) = user.authorizer().cloned() {
+        for some in vhosts.chunks(VHOSTS_AT_ONCE) {
+            let questions = Vec::from_iter(some.iter().map(|it| Question::new(it, None)));
+            let deciding = Vec::from_iter(questions.iter().map(|it| authorizer.decide(it)));
+            let decided = try_join_all(deciding)
+                .await
+                .map_err(|_| external::unavailable())?;
+            let allowed = some
+                .iter()
+                .zip(decided)
+                .filter(|(_, (it, _))| it.is_allowed);
+            Arc::make_mut(&mut user)
+                .allowed_vhosts
+                .extend(allowed.map(|it| Arc::clone(it.0)));
+        }
+    }
+    Ok(Identity::External(user))
+}
