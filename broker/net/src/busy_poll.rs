@@ -7,8 +7,9 @@
 //! Invariants:
 //! - At most one connection per process polls, and the runtime's other tasks run between polls.
 //! - Each long wait cancels several short ones, so a connection stops polling if that often fails.
+//! - A connection does not poll if a thread has parked since the connection last woke up.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use warren_cluster_core::ids::Instant;
 
@@ -25,6 +26,17 @@ const FIRST_WAITS: u8 = 32;
 
 /// Whether any connection of this process is polling.
 static IS_ANY_POLLING: AtomicBool = AtomicBool::new(false);
+/// How often a connection thread has parked. The count wraps around.
+static PARKS: AtomicU32 = AtomicU32::new(0);
+
+/// Records that a connection thread is about to sleep. The runtime must call this.
+///
+/// That thread may then wait for the events of all sockets. Each request would have to wake it
+/// before the polling thread could see the request, which is slower than not polling. A connection
+/// that sleeps once continues on the waiting thread, and can poll there.
+pub fn record_thread_park() {
+    PARKS.fetch_add(1, Ordering::Relaxed);
+}
 
 /// The recent waits of one connection.
 #[derive(Debug, Default)]
@@ -37,6 +49,8 @@ pub(crate) struct BusyPoll {
     waits: u8,
     /// This connection is the one that polls.
     is_polling: bool,
+    /// The value of [`PARKS`] when the connection last woke up.
+    parks: u32,
 }
 
 impl BusyPoll {
@@ -45,6 +59,9 @@ impl BusyPoll {
         let Some(since) = self.idle_since.take() else {
             return;
         };
+        if !self.is_polling {
+            self.parks = PARKS.load(Ordering::Relaxed);
+        }
         self.stop_polling();
         self.waits = FIRST_WAITS.min(self.waits + 1);
         self.score = match now.micros_since(since) <= SHORT_MICROS {
@@ -59,7 +76,7 @@ impl BusyPoll {
         if self.score < SHORT_WAITS || self.waits < FIRST_WAITS {
             return false;
         }
-        if now.micros_since(since) > SHORT_MICROS {
+        if now.micros_since(since) > SHORT_MICROS || self.parks != PARKS.load(Ordering::Relaxed) {
             self.stop_polling();
             return false;
         }
@@ -136,5 +153,11 @@ mod tests {
                 "a few are enough now"
             );
         }
+
+        assert!(second.should_poll(Instant(93_000)));
+        record_thread_park();
+        second.record_progress(Instant(93_020));
+        let polls = [94_000, 95_000].map(|at| wait(&mut second, at, 20));
+        assert_eq!(polls, [false, true], "it sleeps once after a park");
     }
 }

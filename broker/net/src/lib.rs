@@ -1,7 +1,7 @@
 //! Client networking: listeners, sockets and one task per connection.
 
 mod acceptor;
-mod busy_poll;
+pub mod busy_poll;
 pub mod connection;
 mod consumer_lag;
 pub mod dial;

@@ -53,6 +53,7 @@ pub fn run(config: Config) -> anyhow::Result<i32> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(config.io_threads(cores))
         .thread_name("warren-io")
+        .on_thread_park(warren_net::busy_poll::record_thread_park)
         .enable_all()
         .build()
         .context("cannot start the runtime")?;
