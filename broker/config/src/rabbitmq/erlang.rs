@@ -83,6 +83,10 @@ const NAMES: &[(&str, &str)] = &[
         "cluster_formation.k8s.k8s_hostname_suffix",
         "cluster_formation.k8s.hostname_suffix",
     ),
+    (
+        "permit_deprecated_features.amqp_address_v1",
+        "deprecated_features.permit.amqp_address_v1",
+    ),
     ("classic_queues_enabled", "queue_types.classic.enabled"),
     ("quorum_queues_enabled", "queue_types.quorum.enabled"),
     ("stream_queues_enabled", "queue_types.stream.enabled"),

@@ -46,6 +46,13 @@ fn conf_lines_are_parsed_as_in_rabbitmq() {
 }
 
 #[test]
+fn erlang_settings_can_forbid_older_amqp10_addresses() {
+    let text = "[{rabbit, [{permit_deprecated_features, #{amqp_address_v1 => false}}]}].";
+    let config = applied(erlang::settings(text, "it")).expect("is valid");
+    assert!(!config.connections.permits_address_v1);
+}
+
+#[test]
 fn default_prefetch_and_interceptors_are_read_in_rabbitmqs_forms() {
     for (global, expected) in [(false, (5, 0)), (true, (0, 5))] {
         let text = format!("[{{rabbit, [{{default_consumer_prefetch, {{{global}, 5}}}}]}}].");

@@ -97,7 +97,12 @@ fn shown((name, description, is_permitted): Deprecated) -> Value {
 }
 
 async fn deprecated(call: Call) -> Answer {
-    list(&call, || DEPRECATED.map(shown).into()).await
+    let mut addresses = shown(("amqp_address_v1", "Older AMQP 1.0 addresses", true));
+    if !call.broker.config().connections.permits_address_v1 {
+        addresses["state"] = "denied".into();
+    }
+    let rows = [&[addresses][..], &DEPRECATED.map(shown)].concat();
+    list(&call, move || rows).await
 }
 
 async fn used(call: Call) -> Answer {
