@@ -113,6 +113,8 @@ impl Route {
     fn shovel(&self, spec: &Spec, shovel: &Shovel, message: &mut Message, now_seconds: u64) {
         if let Some(properties) = shovel.set_properties(Properties::from_raw(&message.properties)) {
             message.properties = properties;
+            // An AMQP 1.0 consumer would otherwise get the old properties.
+            message.native.clear();
         }
         if let ShovelDestination::Address(_) = shovel.destination {
             return self.annotate(spec, shovel, message, now_seconds);
@@ -217,6 +219,8 @@ fn check_user_id(upstream: &Upstream, message: &mut Message) {
     let properties = Properties::from_raw(&message.properties);
     if !upstream.trusts_user_id && properties.has(Property::UserId) {
         message.properties = properties.edit().remove(Property::UserId).finish();
+        // The native part has the user id too.
+        message.native.clear();
     }
 }
 

@@ -8,7 +8,7 @@ pub struct Message {
     pub exchange: ShortString,
     pub routing_key: ShortString,
     pub properties: Vec<u8>,
-    /// The native part of a message from an AMQP 1.0 source.
+    /// The native part of an AMQP 1.0 message, if the source has delivered it.
     pub native: Vec<u8>,
     pub body: Vec<u8>,
 }

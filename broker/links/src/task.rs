@@ -217,7 +217,8 @@ impl Task {
             };
             *last = sequence;
             let address = (message.exchange.clone(), message.routing_key.clone());
-            mover.publish(sequence as u32, address, &message.properties, &message.body);
+            let metadata = (&message.properties[..], &message.native[..]);
+            mover.publish(sequence as u32, address, metadata, &message.body);
         }
         Ok(())
     }

@@ -188,9 +188,13 @@ impl<P> Client<P> {
     pub(crate) fn mechanisms(&self) -> impl Iterator<Item = Mechanism> {
         let all = self.options.mechanisms.iter().copied();
         // A trusted client has no credentials to send.
-        let is_trusted = matches!(&self.phase, Phase::Handshake(it) if it.trusted.is_some());
         all.filter(|it| self.endpoint.peer.tls || *it != Mechanism::External)
-            .chain(is_trusted.then_some(Mechanism::Anonymous))
+            .chain(self.logs_in_trusted().then_some(Mechanism::Anonymous))
+    }
+
+    /// Whether the driver has vouched for this client, and its login is still pending.
+    pub(crate) fn logs_in_trusted(&self) -> bool {
+        matches!(&self.phase, Phase::Handshake(it) if it.trusted.is_some())
     }
 
     /// Returns a new incarnation, which distinguishes a channel from others with the same number.

@@ -169,19 +169,18 @@ impl Session {
     #[inline]
     pub(super) fn write_outgoing(&mut self, next: Outgoing, cx: &mut StepContext<'_, '_>) {
         let (conn, channels) = (&mut self.conn, &mut self.channels);
-        let frame_max = conn.wire.frame_max;
         match next {
             Outgoing::Messages { number, messages } => {
                 if let Some(channel) = conn.endpoint.holders.get(number).map(|it| it.channel)
                     && let Some(open) = channels.open_mut(channel)
                 {
-                    let encoder = &mut FrameEncoder { frame_max, channel };
+                    let encoder = &mut FrameEncoder::new(conn, channel);
                     conn.deliver(&mut open.consumers, number, messages, encoder, cx);
                 }
             }
             Outgoing::Resume { channel } => {
                 if let Some(open) = channels.open_mut(channel) {
-                    let encoder = &mut FrameEncoder { frame_max, channel };
+                    let encoder = &mut FrameEncoder::new(conn, channel);
                     conn.deliver_held(&mut open.consumers, encoder, cx);
                 }
             }

@@ -11,6 +11,7 @@ mod connection;
 mod consume;
 mod events;
 mod fault;
+pub mod native_frames;
 mod port;
 mod publish;
 

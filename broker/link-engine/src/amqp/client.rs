@@ -4,6 +4,7 @@
 
 use bytes::{Buf as _, BytesMut};
 use warren_broker_core::definitions::links::Uri;
+use warren_broker_core::session::native_frames;
 use warren_protocol::client::Login;
 use warren_protocol::limits::{FRAME_MAX_BYTES_DEFAULT, FRAME_MAX_BYTES_MIN, FRAME_OVERHEAD_BYTES};
 use warren_protocol::methods::{
@@ -220,6 +221,11 @@ impl Client {
         &self.uri
     }
 
+    /// The node trusts a connection that has neither a host nor a password.
+    fn has_native_frames(&self) -> bool {
+        self.uri.address.is_none() && self.uri.password.is_none()
+    }
+
     pub(crate) fn send(&mut self, method: &Method<'_>) {
         method.encode_frame(CHANNEL, &mut self.wire.output);
     }
@@ -238,6 +244,9 @@ impl Client {
             mandatory: true,
             immediate: false,
         }));
+        if self.has_native_frames() {
+            native_frames::encode(&mut self.wire.output, CHANNEL, &message.native, limit);
+        }
         let properties = Properties::from_raw(&message.properties);
         content::encode(
             &mut self.wire.output,
@@ -313,6 +322,7 @@ impl Client {
     }
 
     fn take_frame(&mut self, frame: &Frame<'_>) -> Result<Option<Event>, Error> {
+        let has_native_frames = self.has_native_frames();
         match (frame.kind, &mut self.partial) {
             (FrameKind::Heartbeat, _) => return Ok(None),
             (FrameKind::Method, partial) if partial.is_none() || frame.channel == 0 => {
@@ -330,6 +340,9 @@ impl Client {
                 if partial.size <= Some(self.message_bytes_max) {
                     partial.message.body.extend_from_slice(frame.payload);
                 }
+            }
+            (FrameKind::Body, Some(partial)) if has_native_frames && partial.size.is_none() => {
+                partial.message.native.extend_from_slice(frame.payload);
             }
             (kind, _) => {
                 let text = format!("the broker sent an unexpected {kind:?} frame");
@@ -444,10 +457,13 @@ impl Client {
     }
 
     fn log_in(&mut self) {
-        let properties = FieldTable::new()
+        let mut properties = FieldTable::new()
             .with("product", "Warren")
             .with("version", env!("CARGO_PKG_VERSION"))
             .with("connection_name", self.connection_name.as_str());
+        if self.has_native_frames() {
+            properties = properties.with(native_frames::PROPERTY, true);
+        }
         let [user, password] =
             [&self.uri.user, &self.uri.password].map(|it| it.as_deref().unwrap_or("guest"));
         let login = match self.uri.is_external {
@@ -517,6 +533,24 @@ mod tests {
             properties: Properties::EMPTY.edit().correlation_id(binary).finish(),
             native: Vec::new(),
             body: vec![9; body_bytes],
+        }
+    }
+
+    #[test]
+    fn native_part_is_published_only_on_a_trusted_connection() {
+        let message = Message {
+            native: b"native".to_vec(),
+            ..message(1)
+        };
+        for (uri, is_trusted) in [
+            ("amqp://", true),
+            ("amqp://a:b@", false),
+            ("amqp://host", false),
+        ] {
+            let mut client = Client::new(Uri::parse(uri).expect("valid"), String::new(), 0);
+            client.publish(&message).expect("small");
+            let is_sent = client.wire.output.windows(6).any(|it| it == message.native);
+            assert_eq!(is_sent, is_trusted, "{uri}");
         }
     }
 

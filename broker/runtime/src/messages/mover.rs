@@ -41,7 +41,7 @@ impl Mover {
         &mut self,
         id: u32,
         address: (ShortString, ShortString),
-        properties: &[u8],
+        (properties, native): (&[u8], &[u8]),
         body: &[u8],
     ) {
         let message = NewMessage {
@@ -49,7 +49,7 @@ impl Mover {
             routing_key: self.queue.clone(),
             stored_address: Some(address),
             properties: properties.to_vec().into(),
-            native: Bytes::new(),
+            native: Bytes::copy_from_slice(native),
             body: body.to_vec().into(),
         };
         self.driver.submit(Request::Publish { id, message });

@@ -14,6 +14,20 @@ use crate::protocols::amqp10::Client;
 const MESSAGES: u32 = 6;
 const DELAY_OF_100_MS: &[u8] = b"\x00\x53\x72\xc1\x0c\x02\xa3\x07x-delay\x54\x64";
 
+/// Moves the queue `copies` to the queue `kept`, with both ways of publishing inside a node.
+fn move_locally(site: &Site<'_>) -> Result<()> {
+    for (from, to, keeps_routing) in [("copies", "moved", false), ("moved", "kept", true)] {
+        site.declare(to)?;
+        let shovel = json!({
+            "src-protocol": "local", "src-uri": "amqp://", "src-queue": from,
+            "dest-protocol": "local", "dest-uri": "amqp://", "dest-queue": to,
+            "dest-keep-routing": keeps_routing, "dest-add-forward-headers": true,
+        });
+        site.define("shovel", to, shovel)?;
+    }
+    Ok(())
+}
+
 pub(crate) fn bare_message_survives_delay_dead_lettering_stream_shovel_and_restore(
     context: &Context,
     runtime: &Runtime,
@@ -59,7 +73,8 @@ pub(crate) fn bare_message_survives_delay_dead_lettering_stream_shovel_and_resto
     let target = node(context, "amqp10-target", &backups)?;
     let (running, address) = (target.start()?, target.address("amqp"));
     done(&target, &["backup", "restore", &name])?;
-    Client::receiver(&address, "/queues/copies", 10, &[])?
+    move_locally(&Site::of(runtime, &target, "%2F")?)?;
+    Client::receiver(&address, "/queues/kept", 10, &[])?
         .expect(0..MESSAGES)
         .context("the queue")?;
     let filters = [

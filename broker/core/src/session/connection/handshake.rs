@@ -20,8 +20,8 @@ use crate::auth::sasl::Mechanism;
 use crate::auth::{Login, LoginError};
 use crate::client::{Details, Lifecycle as _, Phase, Proof, RABBITMQ_VERSION, SessionOptions};
 use crate::endpoint::context::StepContext;
-use crate::session::Session;
 use crate::session::fault::Fault;
+use crate::session::{Session, native_frames};
 
 const CAPABILITIES: [&str; 9] = [
     "publisher_confirms",
@@ -145,6 +145,8 @@ impl Session {
         let close_on_failure = capability("authentication_failure_close");
         self.conn.wire.cancel_notify = capability("consumer_cancel_notify");
         self.conn.wire.blocked_notify = capability("connection.blocked");
+        self.conn.wire.has_native_frames =
+            self.conn.logs_in_trusted() && client_properties.get(native_frames::PROPERTY).is_some();
         let chosen = Mechanism::from_name(start_ok.mechanism.as_bytes());
         let Some(mechanism) = self.conn.mechanisms().find(|it| Some(*it) == chosen) else {
             let text = format!("unknown authentication mechanism '{}'", start_ok.mechanism);

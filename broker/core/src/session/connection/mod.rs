@@ -19,6 +19,8 @@ pub(crate) struct WireState {
     pub(crate) frame_max: u32,
     pub(crate) channel_max: u16,
     pub(crate) cancel_notify: bool,
+    /// The client is a link that sends and receives the native parts of messages.
+    pub(crate) has_native_frames: bool,
     /// The client understands `connection.blocked`.
     pub(crate) blocked_notify: bool,
     /// `connection.blocked` was sent, and `connection.unblocked` not yet.

@@ -14,19 +14,32 @@ use crate::ids::Token;
 use crate::message;
 use crate::session::channel::{Channel, Wait};
 use crate::session::connection::ConnectionState;
+use crate::session::native_frames;
 use crate::shard::effect::Delivered;
 
 /// Encodes deliveries as `basic.deliver` frames.
+#[derive(Clone, Copy)]
 pub(crate) struct FrameEncoder {
-    pub(crate) frame_max: u32,
-    pub(crate) channel: u16,
+    frame_max: u32,
+    channel: u16,
+    has_native_frames: bool,
+}
+
+impl FrameEncoder {
+    #[inline]
+    pub(crate) fn new(conn: &ConnectionState, channel: u16) -> Self {
+        Self {
+            frame_max: conn.wire.frame_max,
+            channel,
+            has_native_frames: conn.wire.has_native_frames,
+        }
+    }
 }
 
 impl Encoder for FrameEncoder {
     #[inline(always)]
     fn write(&mut self, outbox: &mut Outbox, tag: u64, consumer_tag: &[u8], delivered: &Delivered) {
-        let Self { frame_max, channel } = *self;
-        write_delivery(outbox, frame_max, channel, tag, consumer_tag, delivered);
+        write_delivery(outbox, *self, tag, consumer_tag, delivered);
     }
 }
 
@@ -63,12 +76,12 @@ impl Channel {
 #[inline]
 pub(crate) fn write_delivery(
     outbox: &mut Outbox,
-    frame_max: u32,
-    channel: u16,
+    encoder: FrameEncoder,
     tag: u64,
     consumer_tag: &[u8],
     delivered: &Delivered,
 ) {
+    let (frame_max, channel) = (encoder.frame_max, encoder.channel);
     let parts = parts(&delivered.message);
     let visible = message::visible(parts.properties);
     let deliver = Deliver {
@@ -80,7 +93,11 @@ pub(crate) fn write_delivery(
     };
     let properties = Properties::from_raw(&visible);
     let out = outbox.tail();
-    if parts.body.len() < BY_REFERENCE_BYTES {
+    if encoder.has_native_frames && parts.native.first() == Some(&message::native::AMQP_1_0) {
+        hot::encode_deliver(out, channel, &deliver);
+        native_frames::encode(out, channel, parts.native, frame_max);
+        content::encode(out, channel, properties, parts.body, frame_max);
+    } else if parts.body.len() < BY_REFERENCE_BYTES {
         hot::encode_delivery(out, channel, &deliver, properties, parts.body, frame_max);
     } else {
         hot::encode_delivery_head(out, channel, &deliver, properties, parts.body.len());

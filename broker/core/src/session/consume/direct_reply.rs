@@ -6,7 +6,7 @@
 use warren_protocol::methods::{BasicConsume, BasicConsumeOk};
 use warren_protocol::{ReplyCode, ShortStr, ShortString};
 
-use super::deliver::write_delivery;
+use super::deliver::{FrameEncoder, write_delivery};
 use crate::discards::Discard;
 use crate::dispatch::reply_address::{self, ReplyAddress};
 use crate::endpoint::context::StepContext;
@@ -101,14 +101,7 @@ impl Channel {
             message,
         };
         let consumer_tag = reply.tag.as_bytes();
-        let frame_max = conn.wire.frame_max;
-        write_delivery(
-            &mut conn.outbox,
-            frame_max,
-            self.number,
-            tag,
-            consumer_tag,
-            &delivered,
-        );
+        let encoder = FrameEncoder::new(conn, self.number);
+        write_delivery(&mut conn.outbox, encoder, tag, consumer_tag, &delivered);
     }
 }

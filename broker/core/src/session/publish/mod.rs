@@ -19,10 +19,12 @@ use warren_protocol::{
 use super::channel::{Channel, Handled, Mode};
 use super::connection::ConnectionState;
 use super::fault::Fault;
+use super::native_frames;
 use crate::client::memory_budget::CHECK_MILLIS;
 use crate::endpoint::context::StepContext;
 use crate::endpoint::producer::Publish;
 use crate::exception::Exception;
+use crate::message::NATIVE_SINCE;
 
 /// Class and method id of basic.publish.
 pub(crate) const PUBLISH: (u16, u16) = (60, 40);
@@ -35,6 +37,8 @@ pub(crate) struct PartialMessage {
     mandatory: bool,
     immediate: bool,
     unreachable: bool,
+    /// The content of the [`native_frames`].
+    native: Vec<u8>,
     /// The body so far, or `None` until the header has arrived.
     body: Option<Body>,
 }
@@ -98,6 +102,7 @@ impl Channel {
                         .producer
                         .lookups
                         .is_unreachable(named, &conn.endpoint, cx),
+                native: Vec::new(),
                 body: None,
             }));
             return Ok((0, Handled::Yes));
@@ -224,6 +229,12 @@ impl Channel {
                     size: header.body_size as usize,
                 });
             }
+            (None, FrameKind::Body)
+                if conn.wire.has_native_frames
+                    && content.native.len() + payload.len() <= native_frames::BYTES_MAX =>
+            {
+                content.native.extend_from_slice(payload);
+            }
             (None, _) => {
                 return Err(unexpected(
                     "expected content header for class 60, got non content header frame instead",
@@ -281,7 +292,11 @@ impl Channel {
             routing_key: content.routing_key.as_bytes(),
             mandatory: content.mandatory,
             unreachable: content.unreachable,
-            native: &[],
+            // A static shovel can read AMQP 1.0 while older nodes are still in the cluster.
+            native: match cx.env.topology.cluster_version() >= NATIVE_SINCE {
+                true => &content.native[..],
+                false => &[],
+            },
         };
         let properties = Properties::from_raw(&body.properties);
         self.publish(&publish, properties, &body.bytes, conn, cx)

@@ -2,10 +2,13 @@
 
 use bytes::BytesMut;
 use proptest::prelude::*;
-use warren_protocol::methods::{BasicPublish, ConnectionCloseOk};
-use warren_protocol::{FrameKind, Properties, content, frame};
+use warren_protocol::methods::{BasicPublish, ConnectionCloseOk, ConnectionStartOk};
+use warren_protocol::preamble::PROTOCOL_HEADER;
+use warren_protocol::{FieldTable, FrameKind, LongStr, Properties, Table, content, frame};
 
 use super::world::{World, publish_frames, short};
+use crate::auth::identity::Identity;
+use crate::session::{Session, native_frames};
 
 fn raw_frame(kind: u8, channel: u16, payload: &[u8], end: u8) -> Vec<u8> {
     let mut bytes = vec![kind];
@@ -105,6 +108,35 @@ fn each_malformed_frame_closes_the_connection_with_its_error() {
     for (bytes, expected) in cases {
         let said = closed_by(&bytes);
         assert!(said.contains(expected), "{said}\n{expected}");
+    }
+}
+
+#[test]
+fn only_a_trusted_client_can_send_native_frames() {
+    let early_body = raw_frame(3, 1, b"\x02", frame::HEARTBEAT[7]);
+    let said = closed_by(&[&publish_method()[..], &early_body].concat());
+    assert!(said.contains("expected content header"), "{said}");
+    let properties = FieldTable::new()
+        .with(native_frames::PROPERTY, true)
+        .to_bytes();
+    for is_trusted in [false, true] {
+        let mut world = World::new();
+        let client = world.accept();
+        if is_trusted {
+            world.session(client).trust(Identity::Operator);
+        }
+        world.bytes(client, &PROTOCOL_HEADER);
+        let start_ok = ConnectionStartOk {
+            client_properties: Table::from_raw(&properties),
+            mechanism: short("PLAIN"),
+            response: LongStr(b"\0guest\0guest"),
+            locale: short("en_US"),
+        };
+        world.send(client, 0, start_ok);
+        assert_eq!(
+            world.typed::<Session>(client).conn.wire.has_native_frames,
+            is_trusted
+        );
     }
 }
 
