@@ -74,7 +74,7 @@ install_client() {
     rabbitmqadmin)
         # This downloads the crate, which includes its tests.
         cargo info --quiet rabbitmqadmin@2.35.0 >/dev/null
-        cp -r "${CARGO_HOME:-$HOME/.cargo}"/registry/src/*/rabbitmqadmin-2.35.0/. .
+        cp -rp "${CARGO_HOME:-$HOME/.cargo}"/registry/src/*/rabbitmqadmin-2.35.0/. .
         echo '[workspace]' >>Cargo.toml
         CARGO_PROFILE_DEV_DEBUG=false cargo test --locked --no-run --test integration --target-dir target \
             --message-format json | jq --raw-output 'select(.profile.test) | .executable' >suite
@@ -122,7 +122,8 @@ fail() {
 
 case $action in
 install)
-    version=$(cat "$sources"/*.* | sha256sum)
+    # The other files are used in place.
+    version=$(cat "$sources"/*.{java,js,json,sh,xml} | sha256sum)
     if [ "$(cat installed 2>/dev/null)" != "$version" ]; then
         rm -f installed
         install_client
