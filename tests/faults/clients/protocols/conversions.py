@@ -21,10 +21,12 @@ LONG = "x" * 256
 
 # The intended differences, as patterns for "CASE: FIELD".
 DIFFERENCES: dict[str, str] = {
-    "amqp10 full to mqtt: user (float|double)": "Warren writes the shortest form.",
+    "amqp(10|091) full to mqtt: user (float|double|f|d)": "Warren writes the shortest form.",
     "amqp10 full to mqtt: user x-exchange": "Only the broker sets this annotation.",
-    "amqp10 full to mqtt: expiry in hours|mqtt full to amqp10: header ttl": "RabbitMQ drops the time to live.",
-    "amqp10 full to stomp: (u?byte|u?short|uint|true)": "RabbitMQ drops these types.",
+    "(amqp10|amqp091|stomp) full to mqtt: expiry in hours|mqtt full to amqp10: header ttl": "RabbitMQ drops it.",
+    "amqp(10|091) full to stomp: (u?byte|u?short|uint|true|[bBsui])": "RabbitMQ drops these types.",
+    "amqp10 full to stomp: binary|mqtt binary id to stomp: x-correlation-id": "Warren replaces NUL in a header.",
+    "(amqp091 uuid ids|mqtt bare) to stomp: persistent": "RabbitMQ writes 1 instead of false.",
     "amqp091 dead-lettered: (header ttl|annotations x-cc)": "Dead-lettering has removed them.",
     r"filter .*'string': \[1\].*": "Warren refuses a filter that can match nothing.",
     r"filter .*'subject'\): None.*": "RabbitMQ allows null only for application properties.",
