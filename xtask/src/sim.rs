@@ -90,6 +90,8 @@ pub(crate) const BREAKS: &[(&str, Mode)] = &[
     ("mqtt_resend_new_id", Mode::Mqtt),
     ("mqtt_acks_out_of_order", Mode::Mqtt),
     ("mqtt_retained_after_live", Mode::Mqtt),
+    ("no_row_catch_up", Mode::Mqtt),
+    ("row_gap_ignored", Mode::Mqtt),
     ("mqtt_forwarded_not_retained", Mode::Mqtt),
     ("mqtt_publish_repeated", Mode::Mqtt),
     ("mqtt_delivery_not_logged", Mode::Mqtt),

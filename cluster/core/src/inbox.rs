@@ -151,7 +151,7 @@ pub struct Outputs<E, T> {
     /// install. The rows cannot show that version if the last change was a delete.
     pub restored: Option<Version>,
     /// The results of transactions. `None` means that the lane refused the transaction, because it
-    /// is shutting down or the log is full.
+    /// is shutting down or the log is full, or that [`WaitFor::Routers`] has timed out.
     pub committed: Vec<(T, Option<Committed>)>,
     /// The results of [`Input::FetchRows`]. True means that the rows are in `changes` of this step
     /// or an earlier one. False means that their node is unreachable.

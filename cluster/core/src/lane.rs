@@ -55,6 +55,7 @@ mod relay;
 mod remote_queues;
 mod remove_replica;
 mod repair;
+mod row_catch_up;
 mod row_sync;
 mod run;
 mod stalled_batches;
@@ -100,6 +101,7 @@ use relay::Relays;
 use remote_queues::RemoteQueues;
 use remove_replica::ReplicaRemovals;
 use repair::Repairs;
+use row_catch_up::RowCatchUp;
 use row_sync::RowSync;
 use stalled_batches::StalledBatches;
 use store::Store;
@@ -212,6 +214,7 @@ pub struct Lane<M: Machine, T> {
     // Keeping the definitions current (rule 10).
     row_sync: RowSync<T>,
     row_fetches: RowFetches<T>,
+    row_catch_up: RowCatchUp,
     definitions_lease: DefinitionsLease,
     definitions_lag: DefinitionsLag,
     reconciler: Reconciler,

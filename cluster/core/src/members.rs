@@ -14,6 +14,7 @@ mod directory;
 #[cfg(test)]
 pub(crate) mod fixtures;
 pub mod recovery;
+mod row_gap;
 pub mod steps;
 #[cfg(test)]
 mod tests;
@@ -25,6 +26,7 @@ use crate::rows::{Change, RowKey, Version};
 
 pub use crate::machine::ReadReplicas;
 pub use directory::{Admission, Bootstrap, Directory, Wanted};
+pub use row_gap::RowGap;
 
 /// The first cluster version in which every node stores the CA's key itself, so that no row
 /// contains it.
@@ -50,6 +52,9 @@ pub const PACKED_EFFECTS_SINCE: u32 = 4;
 /// The first cluster version whose voters campaign in a different order for each shard.
 pub const SHUFFLED_CAMPAIGNS_SINCE: u32 = 4;
 
+/// The first cluster version whose nodes act on a [`RowGap`].
+pub const ROW_GAPS_SINCE: u32 = 4;
+
 /// Row kinds from this one upwards belong to the cluster.
 pub const KINDS_FIRST: u8 = 240;
 /// The cluster version that this build bootstraps, and the newest that it supports.
@@ -70,6 +75,8 @@ pub(crate) mod kind {
     pub(crate) const ADMIN: u8 = 246;
     /// The row with the shards' read replicas. It exists since cluster version 3.
     pub(crate) const READ_REPLICAS: u8 = 247;
+    /// A [`super::RowGap`]. It exists since cluster version 4.
+    pub(crate) const ROW_GAP: u8 = 248;
 }
 
 const _: () = assert!(

@@ -35,6 +35,9 @@ pub const VERSION: u8 = 1;
 const NOT_URGENT: u8 = 0x80;
 /// The maximum size of an envelope, unless it holds a single larger message.
 pub const ENVELOPE_BYTES_MAX: usize = 1 << 20;
+/// The bit in a request's stamp that marks it as a lease renewal. The other bits are the time of
+/// sending.
+pub(crate) const RENEWAL: u64 = 1 << 63;
 
 const RAFT: u8 = 1;
 const PROPOSE: u8 = 2;

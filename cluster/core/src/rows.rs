@@ -51,6 +51,13 @@ impl Version {
         Self(by_time.max(self.0 + LOST_WRITES_MAX))
     }
 
+    /// Whether a copy of unlogged rows at this version has that write. A copy from another process
+    /// has none of its writes.
+    #[must_use]
+    pub fn includes(self, write: Self) -> bool {
+        self >= write && self.0 >> Self::INCARNATION_SHIFT == write.0 >> Self::INCARNATION_SHIFT
+    }
+
     /// The node whose unlogged rows use this version, or `None` for a version of shard 0.
     #[must_use]
     pub fn node(self) -> Option<NodeId> {
@@ -115,7 +122,11 @@ pub enum WaitFor<T> {
     /// change fetches it ([`crate::inbox::Input::FetchRows`]).
     Here(T),
     /// The result is returned once no node can route messages without the change (rule 10).
+    /// For unlogged rows, it is also returned if a node does not respond in time.
     Everywhere(T),
+    /// Like [`Self::Everywhere`], but a timeout is a failure, although the change stays applied.
+    /// This is for changes without which a node would silently drop messages.
+    Routers(T),
 }
 
 impl<T> WaitFor<T> {
@@ -130,6 +141,7 @@ impl<T> WaitFor<T> {
             Self::Nothing => WaitFor::Nothing,
             Self::Here(ticket) => WaitFor::Here(of(ticket)),
             Self::Everywhere(ticket) => WaitFor::Everywhere(of(ticket)),
+            Self::Routers(ticket) => WaitFor::Routers(of(ticket)),
         }
     }
 
@@ -137,7 +149,7 @@ impl<T> WaitFor<T> {
     pub fn ticket(self) -> Option<T> {
         match self {
             Self::Nothing => None,
-            Self::Here(ticket) | Self::Everywhere(ticket) => Some(ticket),
+            Self::Here(ticket) | Self::Everywhere(ticket) | Self::Routers(ticket) => Some(ticket),
         }
     }
 }

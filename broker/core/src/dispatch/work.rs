@@ -139,6 +139,15 @@ impl Work {
         });
     }
 
+    /// Adds a binding. The response is a failure if a node may still route without it.
+    pub fn transact_binding(&mut self, shard: ShardId, transaction: Transaction, token: Token) {
+        self.items.push(Item::Transact {
+            shard,
+            transaction,
+            wait: WaitFor::Routers(token),
+        });
+    }
+
     /// Changes local definitions. The response waits only for this node.
     pub fn transact_here(&mut self, transaction: Transaction, token: Token) {
         self.items.push(Item::Transact {

@@ -7,7 +7,7 @@ use warren_cluster_core::ids::{Incarnation, ShardId};
 use warren_cluster_core::inbox::Input;
 use warren_cluster_core::rows::{Change, Version, WaitFor};
 
-use super::{Driver, LaneInput, NodeTask, Notice, dead_letters};
+use super::{Driver, LaneInput, NodeTask, Notice, dead_letters, row_gaps};
 use crate::definitions::{PermissionKey, PolicyKey, Store, TopicPermissionKey, kind};
 use crate::dispatch::reconcile;
 use crate::endpoint::event::{Deletion, Event};
@@ -82,6 +82,9 @@ pub(super) fn apply<D: Driver>(
     }
     for (store, changes) in stores() {
         clean_up_ownerless(driver, store, changes, is_ended);
+    }
+    for change in definitions().flat_map(|(_, changes)| changes) {
+        row_gaps::apply(driver, change, follow_ups);
     }
     for deletion in definitions().flat_map(|(_, changes)| changes.iter().filter_map(Deletion::of)) {
         driver.note(NodeTask::CloseSessions(deletion));

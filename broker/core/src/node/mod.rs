@@ -36,6 +36,7 @@
 mod changes;
 mod dead_letters;
 mod outputs;
+mod row_gaps;
 
 use std::sync::Arc;
 
@@ -150,6 +151,11 @@ pub enum Notice {
     Refused,
     /// This node was fenced, and closes its connections that have exclusive queues.
     Fenced,
+    /// Connections were closed, because `router` routes without their local definitions.
+    RoutingGap {
+        router: NodeId,
+        closed: u64,
+    },
     Corruption(Corruption),
     /// Messages were discarded that no shard and no session counts.
     Discarded(Discard, u64),

@@ -96,7 +96,7 @@ impl Step<'_, '_> {
             Stage::Writing(Answer::Done)
         };
         self.work
-            .transact(store.shard(), transaction, Some(self.token));
+            .transact_binding(store.shard(), transaction, self.token);
         Ok(Next::Wait(stage))
     }
 

@@ -76,7 +76,7 @@ impl Step<'_, '_> {
         // No other node can declare the same name if it is generated, or if this is the only node.
         let home = self.context.home.node;
         let unrivalled = is_nameless || self.context.topology.is_alone(home);
-        // A node can route without its peers' local rows, which MQTT does not allow (rule 21).
+        // Local rows can cost a client its connection, which would publish an MQTT client's will.
         let may_be_local = unrivalled && wanted.arguments.get(MARKER).is_none();
         let store = Store::of_queue(wanted.exclusive, may_be_local);
         // Other nodes look a generated name up on demand, so the declare does not wait for them.

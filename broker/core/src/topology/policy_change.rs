@@ -430,17 +430,20 @@ fn beyond_bytes(backlog: Backlog, limit: u64) -> u64 {
     (excess * u128::from(backlog.ready)).div_ceil(u128::from(backlog.ready_bytes.max(1))) as u64
 }
 
+/// The number of messages beyond the stricter limit, and whether it is estimated from their size.
+fn excess(backlog: Backlog, max_length: Option<u64>, max_bytes: Option<u64>) -> (u64, bool) {
+    let by_count = max_length.map_or(0, |limit| backlog.ready.saturating_sub(limit));
+    let by_size = max_bytes.map_or(0, |limit| beyond_bytes(backlog, limit));
+    (by_count.max(by_size), by_size > by_count)
+}
+
 /// Adds `count` messages of `source` to `target`, and returns how many more exceed its limits.
 fn fill(target: &mut Backlog, options: &QueueOptions, count: u64, source: Backlog) -> u64 {
-    let excess = |it: Backlog| {
-        let by_count = options.max_length.map(|max| it.ready.saturating_sub(max));
-        let by_size = options.max_length_bytes.map(|max| beyond_bytes(it, max));
-        by_count.max(by_size).unwrap_or(0)
-    };
-    let before = excess(*target);
+    let beyond = |it: Backlog| excess(it, options.max_length, options.max_length_bytes).0;
+    let before = beyond(*target);
     target.ready += count;
     target.ready_bytes += count * (source.ready_bytes / source.ready.max(1));
-    excess(*target).saturating_sub(before)
+    beyond(*target).saturating_sub(before)
 }
 
 fn trim_stream(
@@ -486,11 +489,10 @@ fn limit_length(
         impact.removed = None;
         return;
     };
-    let by_count = max_length.map_or(0, |limit| backlog.ready.saturating_sub(limit));
-    let by_size = max_bytes.map_or(0, |limit| beyond_bytes(backlog, limit));
+    let (beyond, is_estimate) = excess(backlog, max_length, max_bytes);
     let removable = backlog.ready.saturating_sub(backlog.awaiting_retry);
-    impact.removed = Some(by_count.max(by_size).min(removable));
-    impact.is_estimate = by_size > by_count;
+    impact.removed = Some(beyond.min(removable));
+    impact.is_estimate = is_estimate;
 }
 
 /// Adds the settings that remove no message immediately.

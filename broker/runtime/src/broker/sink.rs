@@ -21,6 +21,8 @@ use warren_cluster_core::rows::Change;
 
 use super::{Broker, corruption, events};
 
+const ROUTING_GAP_CLOSES: &str = "warren_routing_gap_connections_closed_total";
+
 impl Driver for &Broker {
     fn definitions_are_fresh(&self) -> bool {
         // The lane is not set yet while its first outputs are processed.
@@ -88,6 +90,18 @@ impl Driver for &Broker {
             Notice::Fenced => tracing::warn!(
                 "this node was fenced by the cluster: closing connections that own exclusive queues"
             ),
+            Notice::RoutingGap { router, closed } => {
+                metrics::describe_counter!(
+                    ROUTING_GAP_CLOSES,
+                    "Connections closed because their exclusive queues may have missed messages."
+                );
+                metrics::counter!(ROUTING_GAP_CLOSES).increment(closed);
+                tracing::warn!(
+                    node = %router,
+                    connections = closed,
+                    "closing connections whose exclusive queues another node could not route to"
+                );
+            }
             Notice::Corruption(damage) => {
                 corruption::report_corruption(&damage, &self.topology.load(), &self.events);
             }

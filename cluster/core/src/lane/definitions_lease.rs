@@ -76,6 +76,8 @@ pub(super) struct DefinitionsLease {
     left: Vec<(NodeId, Instant)>,
     /// The time of the first step. Only the leader knows the nodes that left before it.
     started_at: Option<Instant>,
+    /// When each node last fetched this node's unlogged rows, or reported that it lacks them.
+    catch_ups: BTreeMap<NodeId, Instant>,
 }
 
 impl DefinitionsLease {
@@ -99,6 +101,34 @@ impl DefinitionsLease {
     /// Whether the leader's recent report lists the node as possibly fresh.
     pub(super) fn may_route(&self, node: NodeId, now: Instant) -> bool {
         self.has_recent_report(now) && self.others.contains_key(&node)
+    }
+
+    /// Whether the node has recently asked the leader for a lease. A new leader lists the other
+    /// members without a version.
+    pub(super) fn is_granted_to(&self, node: NodeId) -> bool {
+        self.others.get(&node).is_some_and(|it| *it > Version(0))
+    }
+
+    pub(super) fn started_at(&self) -> Option<Instant> {
+        self.started_at
+    }
+
+    /// Notes that a node may have regained its lease, which earlier reports do not show.
+    pub(super) fn note_catch_up(&mut self, node: NodeId, now: Instant) {
+        self.catch_ups.insert(node, now);
+    }
+
+    /// The nodes that may route without first catching up on this node's unlogged rows
+    /// ([`super::row_catch_up`]). A node can occur more than once.
+    pub(super) fn routers(&self, members: &Members, now: Instant) -> impl Iterator<Item = NodeId> {
+        let known = members.nodes().chain(self.others());
+        let returned = self
+            .catch_ups
+            .iter()
+            .filter(move |(_, at)| **at >= self.reported.1);
+        known
+            .filter(move |node| !self.is_stale(*node, now))
+            .chain(returned.map(|(node, _)| *node))
     }
 
     fn has_recent_report(&self, now: Instant) -> bool {
@@ -277,6 +307,7 @@ impl DefinitionsLease {
     /// claim that a removed member has no lease.
     fn forget_report(&mut self) {
         self.others.clear();
+        self.catch_ups.clear();
         self.reported.0 = Version(0);
     }
 
@@ -293,6 +324,9 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     /// may have acknowledged changes that this node lacks.
     #[must_use]
     pub fn definitions_valid_until(&self) -> Instant {
+        if self.row_catch_up.blocks_routing() {
+            return Instant(0);
+        }
         self.definitions_lease.valid_until()
     }
 
@@ -329,7 +363,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
 }
 
 impl DefinitionsLease {
-    fn valid_until(&self) -> Instant {
+    pub(super) fn valid_until(&self) -> Instant {
         if self.alone || broken!("stale_definitions") {
             Instant(u64::MAX)
         } else {

@@ -65,6 +65,15 @@ impl<T> RowFetches<T> {
         });
     }
 
+    pub(super) fn next_stamp(&self) -> u64 {
+        self.stamp
+    }
+
+    /// Sends a request for a caller that tracks the response itself.
+    pub(super) fn request(&mut self, node: NodeId) {
+        self.targets.insert(node);
+    }
+
     pub(super) fn deadline(&self) -> Option<Instant> {
         self.waiting.front().map(|waiting| waiting.until)
     }

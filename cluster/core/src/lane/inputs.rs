@@ -81,7 +81,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
 
     /// Queues a transaction for a shard of rows. Returns false if it is refused.
     #[must_use]
-    fn transact(
+    pub(super) fn transact(
         &mut self,
         shard: ShardId,
         transaction: &Transaction,
@@ -94,7 +94,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         if !self.lifecycle.is_running() {
             return false;
         }
-        if !matches!(wait, WaitFor::Everywhere(_)) {
+        if !matches!(wait, WaitFor::Everywhere(_) | WaitFor::Routers(_)) {
             // No response waits for this change, so only the next tick sends it to other nodes.
             self.ticker.require_next();
         }

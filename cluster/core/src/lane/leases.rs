@@ -6,13 +6,9 @@ use super::Lane;
 use crate::ids::{Instant, NodeId, ShardId};
 use crate::inbox::Outputs;
 use crate::machine::Machine;
-use crate::peer_message::PeerMessage;
+use crate::peer_message::{PeerMessage, RENEWAL};
 use crate::replica::Replica;
 use crate::timing::{NODE_LEASE_MILLIS, NODE_LEASE_RENEW_MILLIS};
-
-/// The bit in a request's stamp that marks it as a lease renewal. The other bits are the time of
-/// sending.
-const RENEWAL: u64 = 1 << 63;
 
 /// The time at which a renewal was sent, or `None` if the stamp belongs to a fetch of rows.
 pub(super) fn sent_at(stamp: u64) -> Option<Instant> {

@@ -27,6 +27,7 @@ use super::relay::Relays;
 use super::remote_queues::RemoteQueues;
 use super::remove_replica::ReplicaRemovals;
 use super::repair::Repairs;
+use super::row_catch_up::RowCatchUp;
 use super::row_sync::RowSync;
 use super::stalled_batches::StalledBatches;
 use super::store::Store;
@@ -157,6 +158,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             disks: Disks::default(),
             row_sync: RowSync::new(options.incarnation),
             row_fetches: RowFetches::new(options.incarnation),
+            row_catch_up: RowCatchUp::default(),
             definitions_lease: DefinitionsLease::default(),
             definitions_lag: DefinitionsLag::default(),
             reconciler: Reconciler::default(),

@@ -6,7 +6,7 @@
 //!   connected. The wait is bounded. For replicated definitions, no node routes without the change
 //!   after that bound.
 //! - A node that caused such a timeout for unlogged rows is not waited for again until it has
-//!   caught up.
+//!   caught up. That does not apply to [`LOCAL_ROUTES`], for which a timeout is a failure.
 //! - Changes that no response waits for are batched and sent by the next tick.
 //! - Data from a fenced incarnation is ignored.
 //! - Each node sends to every peer at least twice per second, so a paused node can be told from an
@@ -26,10 +26,13 @@ use crate::peer_message::{Mail, PeerMessage, RowChunk};
 use crate::rows::{Change, Committed, Rows, Version};
 use crate::timing::{KEEPALIVE_MILLIS, LEASE_EXPIRY_WAIT_MILLIS};
 
+/// The position of the held responses to changes of unlogged rows that must reach all routing nodes
+/// ([`crate::rows::WaitFor::Routers`]). It follows the positions of `Lane::rows`.
+pub(super) const LOCAL_ROUTES: usize = 2;
 /// The maximum time for which the response to a change waits until other nodes have that change:
-/// first for the definitions, then for unlogged rows. Unlogged rows may need longer, to find a
-/// relay around a broken link.
-const WAIT_MILLIS_MAX: [u64; 2] = [LEASE_EXPIRY_WAIT_MILLIS, 2_500];
+/// for the definitions, for unlogged rows and for [`LOCAL_ROUTES`]. Unlogged rows may need longer,
+/// to find a relay around a broken link.
+const WAIT_MILLIS_MAX: [u64; 3] = [LEASE_EXPIRY_WAIT_MILLIS, 2_500, 30_000];
 /// A gap of this length between two ticks means that this node was paused.
 const PAUSE_MILLIS: u64 = 1_000;
 
@@ -45,8 +48,8 @@ pub(super) struct RowSync<T> {
     peer_versions: BTreeMap<NodeId, Version>,
     /// The newest fenced incarnation of each node.
     fences: BTreeMap<NodeId, Incarnation>,
-    /// The responses that wait for other nodes, in the order of `Lane::rows`.
-    held: [VecDeque<HeldResponse<T>>; 2],
+    /// The responses that wait for other nodes, in the order of `WAIT_MILLIS_MAX`.
+    held: [VecDeque<HeldResponse<T>>; 3],
     /// Nodes that caused a timeout. Responses ignore each until it has this version of the unlogged
     /// rows.
     late: BTreeMap<NodeId, Version>,
@@ -129,11 +132,14 @@ impl<T> RowSync<T> {
     /// unreachable.
     fn mirrored_version(&self, node: NodeId) -> Option<Version> {
         let is_reachable = self.peers.contains_key(&node);
-        is_reachable.then(|| {
-            self.mirrors
-                .get(&node)
-                .map_or(Version(0), RowReceiver::version)
-        })
+        is_reachable.then(|| self.copied_version(node))
+    }
+
+    /// The version of this node's copy of a node's unlogged rows, or 0 if it has no copy.
+    pub(super) fn copied_version(&self, node: NodeId) -> Version {
+        self.mirrors
+            .get(&node)
+            .map_or(Version(0), RowReceiver::version)
     }
 
     fn has_exchanged_rows_with(&self, node: NodeId) -> bool {
@@ -294,10 +300,13 @@ impl<T> RowSync<T> {
 }
 
 /// These methods hold the response to a change until no node routes without that change. `at` is a
-/// position in `Lane::rows`.
+/// position in `Lane::rows`, or [`LOCAL_ROUTES`].
 impl<T> RowSync<T> {
     pub(super) fn holds_responses(&self) -> bool {
-        self.held.iter().any(|held| !held.is_empty())
+        // A shutdown does not wait for routes, because they end with this process.
+        self.held[..LOCAL_ROUTES]
+            .iter()
+            .any(|held| !held.is_empty())
     }
 
     /// The nodes that may route without this version of the definitions.
@@ -337,6 +346,10 @@ impl<T> RowSync<T> {
         if at == DEFINITIONS {
             let knows_all = routers.lease.knows_all(version, routers.now);
             knows_all && self.lack_definitions(version, routers).next().is_none()
+        } else if at == LOCAL_ROUTES {
+            let has_change = |peer: &Peer| peer.feed.acked_version() >= version;
+            let mut nodes = routers.lease.routers(routers.members, routers.now);
+            nodes.all(|node| node == routers.me || self.peers.get(&node).is_some_and(has_change))
         } else {
             self.lack_unlogged(version, routers).next().is_none()
         }
@@ -352,7 +365,7 @@ impl<T> RowSync<T> {
         out: &mut Vec<(T, Option<Committed>)>,
     ) {
         let must_wait = !self.is_everywhere(at, version, routers) || !self.held[at].is_empty();
-        if at == LOCAL_ROWS {
+        if at != DEFINITIONS {
             self.urgent_version = version;
         }
         for (ticket, committed) in results {
@@ -381,7 +394,8 @@ impl<T> RowSync<T> {
         for at in 0..self.held.len() {
             while let Some(held) = self.held[at].front() {
                 let version = held.version;
-                if !self.is_everywhere(at, version, routers) {
+                let is_everywhere = self.is_everywhere(at, version, routers);
+                if !is_everywhere {
                     if held.until > routers.now {
                         break;
                     }
@@ -392,7 +406,8 @@ impl<T> RowSync<T> {
                     }
                 }
                 if let Some(held) = self.held[at].pop_front() {
-                    out.push((held.ticket, Some(held.committed)));
+                    let succeeds = is_everywhere || at != LOCAL_ROUTES;
+                    out.push((held.ticket, succeeds.then_some(held.committed)));
                 }
             }
         }
@@ -436,7 +451,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         }
     }
 
-    /// Responds to transactions on `rows[at]` as soon as the other nodes have their changes.
+    /// Responds to transactions as soon as the other nodes have their changes.
     pub(super) fn respond_when_everywhere(
         &mut self,
         at: usize,
@@ -447,7 +462,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         if results.is_empty() {
             return;
         }
-        let version = self.rows[at].machine().version();
+        let version = self.rows[at.min(LOCAL_ROWS)].machine().version();
         let routers = Routers {
             me: self.options.node,
             members: self.rows[DEFINITIONS].consensus().members(),
@@ -469,8 +484,11 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     pub(super) fn sync_rows(&mut self, now: Now, outputs: &mut Outputs<M::Effect, T>) {
         let version = self.rows[DEFINITIONS].machine().version();
         let local_version = self.rows[LOCAL_ROWS].machine().version();
-        self.row_fetches
-            .send_requests(version, &mut self.store.mail);
+        for (shard, changes) in &outputs.changes {
+            if *shard == ShardId::DEFINITIONS {
+                self.note_row_gaps(changes, now.mono);
+            }
+        }
         // The version can be announced now, because the driver applies the changes of a step before
         // it sends the mail.
         let is_new = version > self.row_sync.announced_version;
@@ -493,12 +511,16 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         if let Some(version) = needs_leader {
             self.query_lease_holders(version, now.mono);
         }
+        self.catch_up_rows(now);
+        self.row_fetches
+            .send_requests(version, &mut self.store.mail);
     }
 
     /// Sends keepalives, repeats unanswered requests, and makes all queued changes urgent.
     pub(super) fn tick_rows(&mut self, now: Instant) {
         let keepalive = self.keepalive();
         self.row_fetches.tick();
+        self.request_awaited_rows();
         self.row_sync.urgent_version = self.rows[LOCAL_ROWS].machine().version();
         let unlogged = &self.queues[0];
         let announcement = unlogged.leader_announcement();
@@ -533,11 +555,17 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 // The sender need not be a peer yet, because its link can connect before ours.
                 self.row_sync.peer_versions.insert(from, version);
             }
-            PeerMessage::LeaseRequest { stamp, .. } => self.respond_to_request(from, stamp),
-            PeerMessage::DefinitionsLease { stamp, version, .. } => match leases::sent_at(stamp) {
-                Some(sent) => self.receive_renewal_response(from, sent, now.mono),
-                None => self.row_fetches.receive_response(from, stamp, version),
-            },
+            PeerMessage::LeaseRequest { stamp, .. } => {
+                self.respond_to_request(from, stamp, now.mono);
+            }
+            PeerMessage::DefinitionsLease { stamp, version, .. } => {
+                if let Some(sent) = leases::sent_at(stamp) {
+                    self.receive_renewal_response(from, sent, now.mono);
+                } else {
+                    self.row_fetches.receive_response(from, stamp, version);
+                    self.row_catch_up.receive_response(from, stamp, version);
+                }
+            }
             PeerMessage::Post { bytes } => outputs.posts.push((from, bytes)),
             // These are never addressed to the shard of unlogged rows.
             PeerMessage::Raft(_)
@@ -556,10 +584,11 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     }
 
     /// Responds to another node's fetch of the unlogged rows, or to its lease renewal.
-    fn respond_to_request(&mut self, from: NodeId, stamp: u64) {
+    fn respond_to_request(&mut self, from: NodeId, stamp: u64, now: Instant) {
         let version = self.rows[LOCAL_ROWS].machine().version();
         if leases::sent_at(stamp).is_none() {
             self.row_sync.urgent_version = version;
+            self.definitions_lease.note_catch_up(from, now);
         }
         let response = PeerMessage::DefinitionsLease {
             stamp,

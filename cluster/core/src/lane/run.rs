@@ -2,6 +2,7 @@
 //! work left or its budget is spent.
 
 use super::admission::has_messages;
+use super::row_sync::LOCAL_ROUTES;
 use super::store::Store;
 use super::{Error, LOCAL_ROWS, Lane, queue_at, rows_at};
 use crate::batch::Outcome;
@@ -119,7 +120,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         now: Now,
         outputs: &mut Outputs<M::Effect, T>,
     ) -> Result<bool, Malformed> {
-        let (mut changes, mut results) = (Vec::new(), Vec::new());
+        let (mut changes, mut results, mut routes) = (Vec::new(), Vec::new(), Vec::new());
         let immediate = &mut outputs.committed;
         let mut out = ShardOutputs {
             effects: &mut changes,
@@ -129,7 +130,12 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 match wait {
                     WaitFor::Nothing => {}
                     WaitFor::Here(ticket) => immediate.push((ticket, committed)),
-                    WaitFor::Everywhere(ticket) => results.push((ticket, committed)),
+                    WaitFor::Routers(ticket) if at == LOCAL_ROWS => {
+                        routes.push((ticket, committed))
+                    }
+                    WaitFor::Everywhere(ticket) | WaitFor::Routers(ticket) => {
+                        results.push((ticket, committed));
+                    }
                 }
             },
         };
@@ -142,6 +148,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             outputs.changes.push((replica.shard(), changes));
         }
         self.respond_when_everywhere(at, results, now, outputs);
+        self.respond_when_everywhere(LOCAL_ROUTES, routes, now, outputs);
         Ok(more)
     }
 

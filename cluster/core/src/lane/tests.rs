@@ -13,6 +13,7 @@ mod reconnects;
 mod refused_in_part;
 mod remote_queues;
 mod reordering;
+mod row_catch_up;
 mod stalled;
 
 use super::*;

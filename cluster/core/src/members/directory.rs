@@ -170,7 +170,7 @@ impl Directory {
                 let key = AdminKey(number(&change.row)?);
                 set(&mut self.admins, key, read(change)?);
             }
-            // The row belongs to a later version.
+            // The row is a `RowGap`, or belongs to a later version.
             _ => {}
         }
         Ok(())

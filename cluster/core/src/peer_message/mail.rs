@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use bytes::{BufMut, Bytes};
 
-use super::{ENVELOPE_BYTES_MAX, NOT_URGENT, PeerMessage, Relayed, TrafficClass, VERSION};
+use super::{ENVELOPE_BYTES_MAX, NOT_URGENT, PeerMessage, RENEWAL, Relayed, TrafficClass, VERSION};
 use crate::ids::{NodeId, ShardId};
 use crate::send_buffer::SendBuffer;
 
@@ -112,8 +112,9 @@ impl Mail {
         let (is_probe, is_direct) = match peer_message {
             // Lease renewals must test the direct link. Posts and forwarded messages must arrive at
             // most once and in order.
-            PeerMessage::LeaseRequest { .. } | PeerMessage::DefinitionsLease { .. } => {
-                (true, shard != ShardId::DEFINITIONS)
+            PeerMessage::LeaseRequest { stamp, .. }
+            | PeerMessage::DefinitionsLease { stamp, .. } => {
+                (true, shard != ShardId::DEFINITIONS && stamp & RENEWAL != 0)
             }
             PeerMessage::Relayed(_) | PeerMessage::Post { .. } => (false, true),
             PeerMessage::Keepalive { .. } => (true, false),

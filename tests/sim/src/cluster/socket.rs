@@ -26,7 +26,18 @@ pub(super) struct Socket {
 impl Socket {
     /// Connects to a random node, if any accepts clients.
     pub(super) fn open(cluster: &mut Cluster, protocol: Protocol, name: usize) -> Option<Self> {
-        let (at, seed) = (cluster.any_serving()?, cluster.rng.draw());
+        let at = cluster.any_serving()?;
+        Self::open_at(cluster, at, protocol, name)
+    }
+
+    /// Connects to the node of the host at this position.
+    pub(super) fn open_at(
+        cluster: &mut Cluster,
+        at: usize,
+        protocol: Protocol,
+        name: usize,
+    ) -> Option<Self> {
+        let seed = cluster.rng.draw();
         let host = &mut cluster.hosts[at];
         let now = host.now(cluster.now).mono;
         let session =

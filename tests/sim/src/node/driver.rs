@@ -93,7 +93,10 @@ impl Driver for Node {
         match notice {
             Notice::Role { shard, term } => self.led.extend(term.map(|term| (shard, term))),
             Notice::Corruption(damage) => self.damaged.push(damage),
-            Notice::Refused | Notice::Discarded(..) | Notice::Fenced => {}
+            Notice::Refused
+            | Notice::Discarded(..)
+            | Notice::Fenced
+            | Notice::RoutingGap { .. } => {}
             Notice::UnreadableRow(error) => panic!("a row that this build wrote: {error}"),
             Notice::UnreadablePost { from } => panic!("node {from} posts what cannot be read"),
         }

@@ -1,9 +1,12 @@
 //! Fragmented and large frames, and frames that have to wait.
 
 use warren_cluster_core::ids::{Instant, NodeId};
+use warren_cluster_core::members::RowGap;
 
 use super::*;
+use crate::definitions::Store;
 use crate::endpoint::event::Event;
+use crate::node::Driver;
 use crate::server_names;
 
 #[test]
@@ -93,6 +96,33 @@ fn lookup_on_another_node_covers_only_the_frames_that_had_arrived() {
         let (_, _, token) = node.catching_up.pop().expect("has asked");
         node.event(client, Event::CaughtUp { token, is_known });
         assert_eq!(node.brief(client, &[]), replies);
+    }
+}
+
+#[test]
+fn reported_gap_closes_only_subscribers_whose_bindings_the_router_lacks() {
+    let mut node = Node::new();
+    let [known, unknown, unbound] = [(); 3].map(|()| node.client());
+    node.ask(known, &["SUBSCRIBE|destination:/topic/t"]);
+    let copied = node.topology.version(Store::Local);
+    node.ask(unknown, &["SUBSCRIBE|destination:/topic/t"]);
+    node.ask(unbound, &["SEND|destination:q1|reply-to:/temp-queue/r"]);
+    for (owner, closes) in [(NodeId(8), false), (node.home().node, true)] {
+        let gap = RowGap {
+            owner,
+            router: NodeId(9),
+            copied,
+        };
+        node.put(gap.key(), bytes::Bytes::new());
+        node.wait_ms(0);
+        let frames = node.ask(unknown, &[]).concat();
+        assert_eq!(
+            frames.contains("may have missed messages"),
+            closes,
+            "{frames}"
+        );
+        assert_eq!(node.ask(known, &[]), NOTHING);
+        assert_eq!(node.ask(unbound, &[]), NOTHING);
     }
 }
 

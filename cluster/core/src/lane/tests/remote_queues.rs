@@ -21,7 +21,7 @@ pub(super) struct Node {
     incarnation: u64,
     pub(super) lane: Option<Lane<Double, u32>>,
     pub(super) inputs: Inbox<Ask, u32>,
-    outputs: Outputs<Told, u32>,
+    pub(super) outputs: Outputs<Told, u32>,
     rows: BTreeMap<RowKey, Bytes>,
     pub(super) definitions: BTreeMap<RowKey, Bytes>,
 }
@@ -346,7 +346,7 @@ impl Net {
         self.write(shard, at, WaitFor::everywhere(ticket.into()), write);
     }
 
-    fn write(&mut self, shard: ShardId, at: usize, wait: WaitFor<u32>, write: Write) {
+    pub(super) fn write(&mut self, shard: ShardId, at: usize, wait: WaitFor<u32>, write: Write) {
         self.nodes[at].inputs.push_back(Input::Transact {
             shard,
             transaction: Transaction {

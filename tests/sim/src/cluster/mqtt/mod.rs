@@ -5,6 +5,7 @@
 
 mod device;
 mod ledger;
+mod private_queue;
 mod stomp;
 
 use warren_broker_core::definitions::mqtt::SHARED_PREFIX;
@@ -53,6 +54,9 @@ pub fn run_mqtt(seed: u64, trace: Trace) -> Report {
     run.wait(Run::surplus_messages);
     run.leave(|_| true);
     run.wait(Run::leaked);
+    if run.rng.permille(500) && run.cluster.recover_from_faults() {
+        private_queue::stage(&mut run.cluster);
+    }
     run.report()
 }
 

@@ -1,0 +1,186 @@
+//! Delays routing after a start or an expired definitions lease, until this node has the other
+//! nodes' unlogged rows (rule 10). Their owners do not wait for a node without a lease.
+//!
+//! Invariants:
+//! - Before this node routes again, it has fetched each member's rows, or shard 0 has a [`RowGap`]
+//!   for that member. The report is in shard 0 so that it survives a crash of this node.
+//! - Every wait is bounded. If shard 0 stores nothing, the node routes and keeps reporting.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+
+use super::{DEFINITIONS, Lane};
+use crate::broken;
+use crate::ids::{Instant, NodeId, Now, ShardId};
+use crate::machine::Machine;
+use crate::members::{ROW_GAPS_SINCE, RowGap};
+use crate::rows::{Change, Transaction, Version, WaitFor, Write};
+use crate::timing::{IDLE_HEARTBEAT_MILLIS, KEEPALIVE_MILLIS};
+
+/// A node seems to be alive if one of its messages has arrived within this time.
+const HEARD_MILLIS: u64 = KEEPALIVE_MILLIS + IDLE_HEARTBEAT_MILLIS;
+/// The wait for a node that only seems to be alive. It can add to the time of a failover.
+const RESPONSE_MILLIS: u64 = 250;
+/// The wait for a link or a relay to a node with a lease, and to any node after this node's start.
+const PATH_MILLIS: u64 = 3_000;
+/// The wait for a live node that has responded. Its snapshot can be large.
+const TRANSFER_MILLIS: u64 = 10_000;
+/// How long routing waits for a report to commit, and the interval at which it is repeated.
+const REPORT_MILLIS: u64 = 5_000;
+
+/// The fetches and reports that precede routing.
+#[derive(Debug, Default)]
+pub(super) struct RowCatchUp {
+    /// The end of the definitions lease at the previous step.
+    lease_until: Instant,
+    /// When the lease was last regained, and the stamp of the first fetch after that.
+    began: Instant,
+    stamp: u64,
+    /// The nodes whose rows are awaited, with the version of those rows once a node has responded.
+    awaited: BTreeMap<NodeId, Option<Version>>,
+    /// The gaps that shard 0 is not known to have.
+    unreported: BTreeSet<RowGap>,
+    report_at: Instant,
+    /// The time until which routing waits for `unreported`.
+    report_deadline: Instant,
+    blocks_routing: bool,
+}
+
+impl RowCatchUp {
+    pub(super) fn blocks_routing(&self) -> bool {
+        self.blocks_routing
+    }
+
+    pub(super) fn receive_response(&mut self, from: NodeId, stamp: u64, version: Version) {
+        if stamp >= self.stamp
+            && let Some(wanted) = self.awaited.get_mut(&from)
+        {
+            wanted.get_or_insert(version);
+        }
+    }
+
+    /// The value of a report's row. It tells the report from an equal one before the lease expired.
+    fn report_value(&self) -> Bytes {
+        Bytes::copy_from_slice(&self.stamp.to_be_bytes())
+    }
+}
+
+impl<M: Machine, T: Copy> Lane<M, T> {
+    /// Runs at the end of each step, once the lease and the copies of rows are up to date.
+    pub(super) fn catch_up_rows(&mut self, now: Now) {
+        let until = self.definitions_lease.valid_until();
+        let before = std::mem::replace(&mut self.row_catch_up.lease_until, until);
+        if until <= now.mono {
+            self.row_catch_up.awaited.clear();
+            return;
+        }
+        if before <= now.mono {
+            self.begin_row_catch_up(now.mono);
+        }
+        if !self.row_catch_up.awaited.is_empty() {
+            self.ticker.require_next();
+            self.review_awaited_rows(now.mono);
+        }
+        if !self.row_catch_up.unreported.is_empty() && self.row_catch_up.report_at <= now.mono {
+            self.report_row_gaps(now);
+        }
+        let state = &mut self.row_catch_up;
+        state.blocks_routing = !state.awaited.is_empty()
+            || (!state.unreported.is_empty() && now.mono < state.report_deadline);
+    }
+
+    fn begin_row_catch_up(&mut self, now: Instant) {
+        if self.cluster_version() < ROW_GAPS_SINCE || broken!("no_row_catch_up") {
+            return;
+        }
+        let me = self.options.node;
+        let members = self.rows[DEFINITIONS].consensus().members();
+        let others = members.nodes().filter(|node| *node != me);
+        let state = &mut self.row_catch_up;
+        state.awaited = others.map(|node| (node, None)).collect();
+        (state.began, state.report_at) = (now, now);
+        state.stamp = self.row_fetches.next_stamp();
+        self.request_awaited_rows();
+    }
+
+    /// Sends or repeats the fetches that have no response yet.
+    pub(super) fn request_awaited_rows(&mut self) {
+        for (node, wanted) in &self.row_catch_up.awaited {
+            if wanted.is_none() {
+                self.row_fetches.request(*node);
+            }
+        }
+    }
+
+    /// Ends the wait for each node whose rows have arrived or are overdue.
+    fn review_awaited_rows(&mut self, now: Instant) {
+        for (owner, wanted) in std::mem::take(&mut self.row_catch_up.awaited) {
+            let copied = self.row_sync.copied_version(owner);
+            if wanted.is_some_and(|wanted| copied.includes(wanted)) {
+                continue;
+            }
+            let is_overdue = self.rows_due_at(owner, wanted.is_some(), now) <= now;
+            let state = &mut self.row_catch_up;
+            if is_overdue {
+                let router = self.options.node;
+                state.unreported.insert(RowGap {
+                    owner,
+                    router,
+                    copied,
+                });
+                (state.report_at, state.report_deadline) = (now, now.plus_millis(REPORT_MILLIS));
+            } else {
+                state.awaited.insert(owner, wanted);
+            }
+        }
+    }
+
+    /// The end of the wait for a node's rows, which depends on the evidence that it is alive.
+    fn rows_due_at(&self, node: NodeId, has_responded: bool, now: Instant) -> Instant {
+        let heard_at = self.row_sync.last_received_at(node);
+        let is_heard = heard_at.is_some_and(|at| now < at.plus_millis(HEARD_MILLIS));
+        let millis = match (self.definitions_lease.is_granted_to(node), is_heard) {
+            (false, false) => 0,
+            _ if has_responded => TRANSFER_MILLIS,
+            (true, _) => PATH_MILLIS,
+            (false, true) => RESPONSE_MILLIS,
+        };
+        let due = self.row_catch_up.began.plus_millis(millis);
+        match self.definitions_lease.started_at() {
+            Some(started_at) if self.row_sync.copied_version(node) == Version(0) => {
+                due.max(started_at.plus_millis(PATH_MILLIS))
+            }
+            _ => due,
+        }
+    }
+
+    fn report_row_gaps(&mut self, now: Now) {
+        self.row_catch_up.report_at = now.mono.plus_millis(REPORT_MILLIS);
+        let state = &self.row_catch_up;
+        let put = |gap: &RowGap| Write::Put {
+            row: gap.key(),
+            value: state.report_value(),
+        };
+        let transaction = Transaction {
+            preconditions: Vec::new(),
+            writes: state.unreported.iter().map(put).collect(),
+        };
+        // A refused report is repeated like a lost one.
+        let _ = self.transact(ShardId::DEFINITIONS, &transaction, WaitFor::Nothing, now);
+    }
+
+    /// Handles the reports by and about this node among changes of the definitions.
+    pub(super) fn note_row_gaps(&mut self, changes: &[Change], now: Instant) {
+        for change in changes {
+            let Some(gap) = RowGap::of(change) else {
+                continue;
+            };
+            if gap.owner == self.options.node {
+                self.definitions_lease.note_catch_up(gap.router, now);
+            } else if change.value == Some(self.row_catch_up.report_value()) {
+                self.row_catch_up.unreported.remove(&gap);
+            }
+        }
+    }
+}

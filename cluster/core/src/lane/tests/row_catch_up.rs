@@ -1,0 +1,147 @@
+//! Tests that a node routes without another node's unlogged rows only after it has reported that.
+
+use bytes::Bytes;
+
+use super::remote_queues::Net;
+use crate::ids::ShardId;
+use crate::members::fixtures::bootstrap_rows;
+use crate::members::{ROW_GAPS_SINCE, RowGap};
+use crate::rows::{RowKey, Version, WaitFor, Write};
+
+/// Three nodes with this cluster version, and their positions with the leader of shard 0 first.
+fn cluster(version: u32) -> (Net, [usize; 3]) {
+    let (mut net, leader) = Net::of_three(ShardId::DEFINITIONS);
+    for write in bootstrap_rows(version, 1).writes {
+        net.transact_in(ShardId::DEFINITIONS, leader, None, write);
+    }
+    net.pass(1_000);
+    (net, [leader, (leader + 1) % 3, (leader + 2) % 3])
+}
+
+fn bind(net: &mut Net, at: usize) {
+    let (key, value) = (Bytes::from_static(b"binding"), Bytes::new());
+    let put = Write::Put {
+        row: RowKey { kind: 7, key },
+        value,
+    };
+    net.write(ShardId::LOCAL_DEFINITIONS, at, WaitFor::Routers(1), put);
+    net.pass(40);
+}
+
+fn routes(net: &Net, at: usize) -> bool {
+    net.now.mono < net.lane(at).definitions_valid_until()
+}
+
+fn wait_until_routing(net: &mut Net, at: usize, millis_max: u64) {
+    let end = net.now.mono.plus_millis(millis_max);
+    while !routes(net, at) {
+        assert!(net.now.mono < end, "node {at} does not route");
+        net.pass(40);
+    }
+}
+
+fn gaps(net: &Net, at: usize) -> Vec<RowGap> {
+    let rows = net.lane(at).rows(ShardId::DEFINITIONS).expect("hosted");
+    rows.all().iter().filter_map(RowGap::of).collect()
+}
+
+fn isolate(net: &mut Net, at: usize) {
+    (0..3).for_each(|other| net.unlink(at, other));
+    net.pass(2_000);
+}
+
+#[test]
+fn returning_node_gets_the_rows_of_a_live_node_through_a_relay_before_it_routes() {
+    for restarts in [false, true] {
+        let (mut net, [leader, owner, router]) = cluster(ROW_GAPS_SINCE);
+        isolate(&mut net, router);
+        bind(&mut net, owner);
+        assert_eq!(
+            net.committed(owner),
+            [1],
+            "a node without a lease delays nothing"
+        );
+        if restarts {
+            net.crash(router);
+            net.start(router);
+        }
+        net.link(leader, router);
+        wait_until_routing(&mut net, router, 3_000);
+        assert!(net.nodes[router].knows(b"binding"));
+        assert_eq!(gaps(&net, leader), []);
+    }
+}
+
+#[test]
+fn restarted_node_reports_an_unreachable_node_once_the_cluster_version_allows_it() {
+    for version in [ROW_GAPS_SINCE - 1, ROW_GAPS_SINCE] {
+        let (mut net, [leader, owner, router]) = cluster(version);
+        isolate(&mut net, owner);
+        net.crash(router);
+        net.start(router);
+        net.link(leader, router);
+        wait_until_routing(&mut net, router, 3_500);
+        let gap = RowGap {
+            owner: net.id(owner),
+            router: net.id(router),
+            copied: Version(0),
+        };
+        let expected = Vec::from_iter((version == ROW_GAPS_SINCE).then_some(gap));
+        assert_eq!(gaps(&net, router), expected);
+    }
+}
+
+#[test]
+fn dead_node_does_not_delay_routing_and_its_copied_rows_are_not_reported_as_missing() {
+    let (mut net, [leader, owner, router]) = cluster(ROW_GAPS_SINCE);
+    bind(&mut net, owner);
+    let bound = net.answered(owner)[0];
+    net.crash(owner);
+    isolate(&mut net, router);
+    net.link(leader, router);
+    for _ in 0..100 {
+        net.pass(40);
+        let has_lease = net.now.mono < net.lane(router).definitions_lease.valid_until();
+        assert_eq!(routes(&net, router), has_lease);
+    }
+    let gaps = gaps(&net, router);
+    assert!(gaps.iter().any(|it| it.router == net.id(router)));
+    assert!(gaps.iter().all(|it| it.copied.includes(bound)), "{gaps:?}");
+}
+
+#[test]
+fn change_is_not_acknowledged_while_a_routing_node_lacks_it() {
+    let (mut net, [leader, owner, router]) = cluster(ROW_GAPS_SINCE);
+    net.relays = false;
+    net.unlink(owner, router);
+    bind(&mut net, owner);
+    net.pass(10_000);
+    assert_eq!(net.committed(owner), []);
+    net.unlink(leader, router);
+    net.pass(2_000);
+    assert_eq!(net.committed(owner), [1]);
+}
+
+#[test]
+fn change_fails_if_a_routing_node_never_gets_it() {
+    let (mut net, [_, owner, router]) = cluster(ROW_GAPS_SINCE);
+    net.relays = false;
+    net.unlink(owner, router);
+    bind(&mut net, owner);
+    net.pass(31_000);
+    assert_eq!(net.nodes[owner].outputs.committed, [(1, None)]);
+}
+
+#[test]
+fn change_waits_for_a_node_that_has_caught_up_since_the_leaders_last_report() {
+    let (mut net, [leader, owner, router]) = cluster(ROW_GAPS_SINCE);
+    isolate(&mut net, router);
+    net.relays = false;
+    net.drop_silently(leader, owner);
+    net.link(leader, router);
+    net.link(owner, router);
+    wait_until_routing(&mut net, router, 1_000);
+    net.drop_silently(owner, router);
+    bind(&mut net, owner);
+    assert_eq!(net.committed(owner), []);
+}

@@ -1,0 +1,102 @@
+//! A staged scenario: a node returns from a crash or a partition, and confirms a message for a
+//! STOMP subscriber's private queue on another node, which may be unreachable by then.
+//!
+//! The subscriber must get the message or an error (`no-silent-gap`). If its node stays reachable,
+//! it must get the message.
+
+use warren_broker_core::protocol::Protocol;
+
+use super::IDLE_ROUND_MICROS;
+use crate::cluster::Cluster;
+use crate::cluster::socket::Socket;
+
+const CONNECT: &str = "CONNECT\naccept-version:1.2\nlogin:guest\npasscode:guest\n\n\0";
+const WAIT_MICROS: u64 = 10_000_000;
+
+/// Runs the scenario in a healthy cluster.
+pub(super) fn stage(cluster: &mut Cluster) {
+    let mut sockets = Vec::new();
+    // The scenario ends early if the remaining nodes have no majority.
+    let _ = publish_after_absence(cluster, &mut sockets);
+    cluster.end_all_faults();
+    cluster.start_all();
+    for socket in &mut sockets {
+        socket.closes_at = Some(cluster.now);
+    }
+    wait(cluster, &mut sockets, |cluster, sockets| {
+        sockets.iter_mut().all(|it| !it.pump(cluster))
+    });
+}
+
+fn publish_after_absence(cluster: &mut Cluster, sockets: &mut Vec<Socket>) -> Option<()> {
+    let owner = cluster.any_serving()?;
+    let router = cluster.any_serving().filter(|it| *it != owner)?;
+    match cluster.rng.permille(500) {
+        true => cluster.crash(router),
+        false => cluster.isolate(cluster.hosts[router].id),
+    }
+    request(cluster, sockets, owner, "SUBSCRIBE\nid:0")?;
+    cluster.net.heal();
+    let is_reachable = cluster.rng.permille(300);
+    if !is_reachable {
+        cluster.isolate(cluster.hosts[owner].id);
+    }
+    cluster.start_all();
+    request(cluster, sockets, router, "SEND")?;
+    if !is_reachable && cluster.rng.permille(300) {
+        // The owner must learn of the gap even if the router forgets it.
+        cluster.crash(router);
+        cluster.start_all();
+    }
+    cluster.net.heal();
+    let informed = wait(cluster, sockets, |_, sockets| {
+        has(&sockets[0], "MESSAGE") || (!is_reachable && has(&sockets[0], "ERROR"))
+    });
+    if informed.is_none() && !cluster.is_over() {
+        let frames = sockets[0].input.escape_ascii();
+        let text = format!("a subscriber lacks a confirmed message, and has only {frames}");
+        cluster.fail("no-silent-gap", &text);
+    }
+    informed
+}
+
+/// Sends a frame on a new connection to a host. Returns `None` unless it gets a receipt.
+fn request(cluster: &mut Cluster, sockets: &mut Vec<Socket>, at: usize, head: &str) -> Option<()> {
+    wait(cluster, sockets, |cluster, _| {
+        cluster.any_serving() == Some(at)
+    })?;
+    let name = sockets.len();
+    let mut socket = Socket::open_at(cluster, at, Protocol::Stomp, name)?;
+    let frames = format!("{CONNECT}{head}\ndestination:/exchange/amq.direct/p\nreceipt:r\n\n\0");
+    socket.output.extend_from_slice(frames.as_bytes());
+    sockets.push(socket);
+    wait(cluster, sockets, |_, sockets| {
+        has(&sockets[name], "RECEIPT") || sockets[name].is_closed()
+    })?;
+    has(&sockets[name], "RECEIPT").then_some(())
+}
+
+fn has(socket: &Socket, command: &str) -> bool {
+    String::from_utf8_lossy(&socket.input).contains(command)
+}
+
+/// Runs the cluster and the sockets until `condition` holds. Returns `None` after a timeout.
+fn wait(
+    cluster: &mut Cluster,
+    sockets: &mut [Socket],
+    condition: impl Fn(&mut Cluster, &mut [Socket]) -> bool,
+) -> Option<()> {
+    let end = cluster.now + WAIT_MICROS;
+    while cluster.now < end && !cluster.is_over() {
+        if condition(cluster, sockets) {
+            return Some(());
+        }
+        cluster.trace.at(cluster.now / 1000);
+        cluster.round();
+        for socket in &mut *sockets {
+            socket.pump(cluster);
+        }
+        cluster.pass(IDLE_ROUND_MICROS);
+    }
+    None
+}
