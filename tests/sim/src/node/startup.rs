@@ -97,7 +97,9 @@ impl Node {
 
     /// Starts a new incarnation if the cluster has fenced the current one.
     pub(super) fn renew(&mut self) {
-        if self.beginning.renews || !self.topology.is_over(self.home) {
+        // A starting node takes and announces its new incarnation in `begin_incarnation`.
+        let is_starting = matches!(self.phase, Phase::Opening | Phase::Defining);
+        if is_starting || self.beginning.renews || !self.topology.is_over(self.home) {
             return;
         }
         self.home.incarnation = self.options.take_incarnation();
