@@ -1,7 +1,7 @@
 //! Closes the connections whose exclusive queues may miss messages, because another node has
 //! reported that it routes without their local definitions (rule 10).
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use warren_cluster_core::broken;
 use warren_cluster_core::ids::ShardId;
@@ -28,17 +28,16 @@ pub(super) fn apply(
         return;
     };
     let topology = driver.topology();
-    let mut closed = 0;
-    for session in topology.owners(gap.owner) {
-        let mut queues = topology.queues_owned_by(session);
-        if queues.any(|queue| may_miss_messages(&topology, queue, gap.copied))
-            && driver.is_open(session)
-            && !broken!("row_gap_ignored")
-        {
-            let text = CLOSE_TEXT.into();
-            driver.send_events(session, [Event::Close { text }]);
-            closed += 1;
-        }
+    let sessions: BTreeSet<_> = topology
+        .queues_tied_to(gap.owner)
+        .filter(|queue| may_miss_messages(&topology, queue, gap.copied))
+        .filter_map(|queue| queue.row.owner.as_ref().map(|owner| owner.session))
+        .filter(|session| driver.is_open(*session) && !broken!("row_gap_ignored"))
+        .collect();
+    let closed = sessions.len() as u64;
+    for session in sessions {
+        let text = CLOSE_TEXT.into();
+        driver.send_events(session, [Event::Close { text }]);
     }
     if closed > 0 {
         let router = gap.router;
