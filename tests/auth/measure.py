@@ -1,19 +1,23 @@
-"""Measures logins, memory and publishing of external users. WARREN_BIN must be a release build."""
+"""Measures logins, memory and publishing of external users. WARREN_BIN must be a release build.
+
+Usage: measure.py [ROUNDS LOGINS USERS]
+"""
 
 import json
 import os
 import socket
 import struct
+import sys
 import tempfile
 import time
 from collections.abc import Iterable
 from pathlib import Path
 from statistics import median
 
-from servers import HOST, Broker, warren, web_service
+from servers import HOST, Broker, service_settings, warren, web_service
 from tokens import encode, key_settings, token
 
-ROUNDS, LOGINS, USERS = 3, 3000, 100_000
+ROUNDS, LOGINS, USERS = map(int, sys.argv[1:] or ("3", "3000", "100000"))
 
 
 def frame(method: int, arguments: bytes) -> bytes:
@@ -72,7 +76,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as name, web_service(lambda _path, _form: (200, "allow")) as url:
         settings = key_settings(Path(name)) + "auth_backends.3 = http\n"
         settings += f"auth_oauth2.signing_keys.shared = {json.dumps({'kty': 'oct', 'k': encode(b'shared')})}\n"
-        settings += "".join(f"auth_http.{it}_path = {url}/{it}\n" for it in ("user", "vhost", "resource", "topic"))
+        settings += service_settings(url)
         with warren(Path(name), settings) as broker:
             measure(broker)
 

@@ -4,6 +4,7 @@ import os
 import shutil
 import signal
 import socket
+import ssl
 import subprocess
 import threading
 import time
@@ -113,7 +114,7 @@ def rabbitmq(directory: Path, settings: str) -> Iterator[Broker]:
 
 
 @contextmanager
-def web_service(respond: Callable[[str, Form], tuple[int, str]]) -> Iterator[str]:
+def web_service(respond: Callable[[str, Form], tuple[int, str]], tls: ssl.SSLContext | None = None) -> Iterator[str]:
     """Yields the service's URL. `respond` gets the path with its query, and the posted form."""
 
     class Handler(BaseHTTPRequestHandler):
@@ -121,6 +122,7 @@ def web_service(respond: Callable[[str, Form], tuple[int, str]]) -> Iterator[str
             form = self.rfile.read(int(self.headers.get("Content-Length", 0))).decode()
             status, body = respond(self.path, dict(parse_qsl(form, keep_blank_values=True)))
             self.send_response(status)
+            self.send_header("Content-Length", str(len(body.encode())))
             self.end_headers()
             self.wfile.write(body.encode())
 
@@ -130,11 +132,17 @@ def web_service(respond: Callable[[str, Form], tuple[int, str]]) -> Iterator[str
             pass
 
     with ThreadingHTTPServer((HOST, 0), Handler) as server:
+        if tls:
+            server.socket = tls.wrap_socket(server.socket, server_side=True)
         threading.Thread(target=server.serve_forever, daemon=True).start()
         try:
-            yield f"http://{HOST}:{server.server_port}"
+            yield f"{'https' if tls else 'http'}://{HOST}:{server.server_port}"
         finally:
             server.shutdown()
+
+
+def service_settings(url: str) -> str:
+    return "".join(f"auth_http.{it}_path = {url}/{it}\n" for it in ("user", "vhost", "resource", "topic"))
 
 
 SLAPD = shutil.which("slapd", path=f"{os.environ['PATH']}:/usr/sbin")

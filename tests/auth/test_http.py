@@ -1,5 +1,8 @@
 """The HTTP backend: its requests, its cache, and an outage of its service."""
 
+import socket
+import ssl
+import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -9,7 +12,7 @@ from threading import Event
 import pytest
 
 from clients import allows, basic, connect, http, is_reported_down, mqtt, mqtt_packet, prepare, stomp
-from servers import Broker, Form, eventually, warren, web_service
+from servers import HOST, Broker, Form, eventually, service_settings, warren, web_service
 
 
 class Service:
@@ -29,7 +32,7 @@ class Service:
         url = self.stack.enter_context(web_service(self.respond))
         self.stack.callback(self.running.set)
         settings = f"auth_backends.1 = http\nauth_backends.2 = internal\nauth_cache.cache_ttl = {ttl}\n"
-        settings += "".join(f"auth_http.{it}_path = {url}/{it}\n" for it in ("user", "vhost", "resource", "topic"))
+        settings += service_settings(url)
         broker = self.stack.enter_context(warren(self.directory, settings))
         prepare(broker)
         self.seen.clear()
@@ -108,6 +111,16 @@ def test_denied_internal_user_passes_a_slow_service_before_its_timeout(service: 
     eventually(lambda: http(broker, "GET /api/users", guest).status == 401)
 
 
+def test_first_internal_login_passes_two_hanging_providers(tmp_path: Path) -> None:
+    with socket.create_server((HOST, 0)) as silent:
+        port = silent.getsockname()[1]
+        settings = "auth_backends.1 = ldap\nauth_backends.2 = http\nauth_backends.3 = internal\n"
+        settings += f"auth_ldap.servers.1 = {HOST}\nauth_ldap.port = {port}\nauth_ldap.timeout = 20s\n"
+        settings += f"auth_http.request_timeout = 20s\n{service_settings(f'http://{HOST}:{port}')}"
+        with warren(tmp_path, settings) as broker:
+            assert allows(broker, "guest", "guest", "open /")
+
+
 def test_guesses_are_throttled_before_they_reach_the_service(service: Service) -> None:
     broker, guesses = service.start("0"), [f"guess-{it}" for it in range(40)]
     service.denied.update(guesses)
@@ -117,3 +130,21 @@ def test_guesses_are_throttled_before_they_reach_the_service(service: Service) -
     assert statuses == {401, 503}
     assert sum(form.get("password") in guesses for _, form in service.seen) < len(guesses)
     assert allows(broker, "ann", "x", "open /")
+
+
+@pytest.mark.parametrize(("option", "status"), [("depth = 1", 200), ("depth = 0", 503), ("versions.1 = tlsv1.3", 503)])
+def test_tls_options_limit_the_chain_and_the_version(option: str, status: int, tmp_path: Path) -> None:
+    leaf = f"-addext basicConstraints=CA:false -addext subjectAltName=IP:{HOST}"
+    for name, flags in (("root", ""), ("ca", "-CA root -CAkey root.key"), ("leaf", f"-CA ca -CAkey ca.key {leaf}")):
+        request = f"openssl req -x509 -newkey ed25519 -nodes -keyout {name}.key -out {name} -subj /CN={name} {flags}"
+        subprocess.run(request.split(), cwd=tmp_path, check=True, capture_output=True)
+    (tmp_path / "chain").write_text((tmp_path / "leaf").read_text() + (tmp_path / "ca").read_text())
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.maximum_version = ssl.TLSVersion.TLSv1_2
+    tls.load_cert_chain(tmp_path / "chain", tmp_path / "leaf.key")
+    settings = "".join(f"auth_http.ssl_options.{it}\n" for it in (f"cacertfile = {tmp_path}/root", option))
+    with (
+        web_service(lambda _path, _form: (200, "allow management"), tls) as url,
+        warren(tmp_path, f"auth_backends.1 = http\n{settings}{service_settings(url)}") as broker,
+    ):
+        assert http(broker, "GET /api/whoami", basic("ann", "x")).status == status

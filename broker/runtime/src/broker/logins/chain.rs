@@ -247,8 +247,9 @@ impl Broker {
             }
             let checked = if is_remote && at + 1 < entries.len() {
                 let key = self.logins.denial_key(&self.topology(), entry, request);
+                let usual = wait_per_entry(&entries, self.config.connections.handshake_timeout);
                 let checked = self
-                    .check_within_limit((entry, key), request, from, trace)
+                    .check_within_limit((entry, key), usual, request, from, trace)
                     .await;
                 if checked.as_ref().is_err_and(|it| !it.error.is_temporary()) {
                     denied.push(key);
@@ -292,11 +293,11 @@ impl Broker {
     async fn check_within_limit(
         &self,
         (entry, key): (Entry, u64),
+        usual: Duration,
         request: &LoginRequest,
         from: IpAddr,
         trace: &mut Trace,
     ) -> Result<Identity, Refusal> {
-        let usual = Duration::from_millis(self.config.connections.handshake_timeout / 4 * 3);
         let limit = self.logins.denials.wait_limit(key, usual);
         let broker = self.logins.broker().ok_or(LoginError::Busy)?;
         let (request, mut steps) = (request.clone(), trace.clone());
@@ -452,6 +453,14 @@ impl Broker {
             .then_some(())
             .ok_or_else(|| need.refusal(subject.name(), vhost))
     }
+}
+
+/// The remote entries before the last entry share three quarters of the handshake's time, because
+/// one network failure can make all of them hang.
+fn wait_per_entry(entries: &[Entry], handshake_ms: u64) -> Duration {
+    let earlier = entries.iter().rev().skip(1);
+    let remote = earlier.filter(|it| it.authn.is_remote()).count();
+    Duration::from_millis(handshake_ms / 4 * 3 / remote.max(1) as u64)
 }
 
 /// Asks the user's backend about these vhosts, so that [`Identity::may_enter`] knows them.
