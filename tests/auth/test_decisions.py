@@ -15,13 +15,14 @@ SETTINGS = """
 initial_frame_max = 131072
 auth_oauth2.additional_scopes_key = roles scp permissions realm_access.roles resource_access.mq.roles extra
 auth_oauth2.preferred_username_claims.1 = preferred_username
+auth_oauth2.preferred_username_claims.2 = sub
 auth_oauth2.resource_server_type = broker
 auth_oauth2.scope_aliases.reader = mq.read:*/q mq.tag:monitoring
 auth_oauth2.scope_aliases.1.alias = api://mq/Queues.Read
 auth_oauth2.scope_aliases.1.scope = mq.read:*/*
 """
-# The decisions of Warren and of RabbitMQ. docs/operate/oauth2.md explains each stricter one.
-YES, NO, STRICTER = (True, True), (False, False), (False, True)
+# The decisions of Warren and of RabbitMQ. docs/operate/oauth2.md explains each difference.
+YES, NO, STRICTER, ONLY_WARREN = (True, True), (False, False), (False, True), (True, False)
 READ, NOW = "mq.read:*/*", int(time.time())
 
 
@@ -86,10 +87,11 @@ SCOPES = [
     ("mq.tag:management", "GET /api/users", NO),
     ("mq.tag:administrator", "GET /api/users", YES),
 ]
-SIGNATURES = {"RS384": "rsa", "RS512": "rsa", "PS256": "rsa", "ES256": "p256", "ES384": "p384", "EdDSA": "ed"}
+SIGNATURES = {"RS384": "rsa", "RS512": "rsa", "PS256": "rsa", "ES256": "p256", "ES384": "p384"}
 CASES = [
     *((scope, token(scope), action, expected) for scope, action, expected in SCOPES),
     *((name, token(alg=name, key=key), "open /", YES) for name, key in SIGNATURES.items()),
+    ("EdDSA", token(alg="EdDSA", key="ed"), "open /", ONLY_WARREN),
     ("unsigned", token(alg="none"), "open /", NO),
     ("public key as secret", token(alg="HS256"), "open /", NO),
     ("wrong key", token(key="other", kid="rsa"), "open /", NO),
@@ -106,7 +108,8 @@ CASES = [
     ("internal name", token(READ, sub="guest"), "declare / a", NO),
     ("internal name", token(READ, sub="guest"), "GET /api/users", NO),
     ("preferred name", token(preferred_username="bob"), "sign / bob", YES),
-    ("client id as name", token(sub=None, client_id="app"), "sign / app", YES),
+    ("client id as name", token(sub=None, client_id="app"), "sign / app", ONLY_WARREN),
+    ("client id as name", token(sub=None, client_id="app"), "sign / unknown", STRICTER),
     ("no name", token(sub=None), "sign / unknown", YES),
     ("list of scopes", token([READ]), "get / q", YES),
     ("scopes per server", token(None, extra={"mq": ["read:*/*"]}), "get / q", YES),
