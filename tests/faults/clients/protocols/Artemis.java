@@ -16,7 +16,8 @@ public final class Artemis {
             .addAcceptorConfiguration("amqp", "tcp://" + arguments[0] + "?protocols=AMQP");
     var server = ActiveMQServers.newActiveMQServer(configuration, false);
     server.start();
-    var queue = server.createQueue(QueueConfiguration.of("relay").setRoutingType(RoutingType.ANYCAST));
+    var relay = QueueConfiguration.of("relay").setRoutingType(RoutingType.ANYCAST);
+    var queue = server.createQueue(relay.setAutoCreateAddress(true));
     System.out.println("ready");
     System.in.read();
     System.out.println("{\"messages\": " + queue.getMessageCount() + "}");
