@@ -62,7 +62,9 @@ pub(crate) fn shovels_speak_amqp10_with_rabbitmq(
     ] {
         from.declare(name).and_then(|()| to.declare(name))?;
         from.publish("", name, 0..MESSAGES.into())?;
-        let mut value = json!({ "src-uri": from.uri, "dest-uri": to.uri });
+        // RabbitMQ refuses a path in an AMQP 1.0 URI.
+        let uris = [from, to].map(|it| it.uri.trim_end_matches("/%2F"));
+        let mut value = json!({ "src-uri": uris[0], "dest-uri": uris[1] });
         value[format!("{end}-protocol")] = "amqp10".into();
         value[format!("{end}-address")] = format!("/queues/{name}").into();
         value[if end == "src" {
