@@ -27,7 +27,7 @@ const OTHERS: [(&str, &str); 19] = [
     ),
     ("queue", "discard purge set_offset"),
     ("request", ""),
-    ("session", "revoke"),
+    ("session", "renew revoke"),
     ("shard", "move recover transfer"),
     ("statistics", "reset"),
     ("user", "read"),
