@@ -4,6 +4,7 @@
 //! their results in one place. All steps share one profile and target directory, so a dependency is
 //! compiled once for clippy and once for everything else.
 
+mod excerpt;
 mod parts;
 mod record;
 mod runner;

@@ -128,7 +128,9 @@ impl<'a> Runner<'a> {
         results.extend(background);
         results.print();
         println!("\n== parts, after {}", seconds(began.elapsed()));
-        self.report()
+        let outcome = self.report();
+        results.print_failures();
+        outcome
     }
 
     /// The jobs that may still start. The iterator is lazy, so it sees the other thread's progress.

@@ -4,6 +4,8 @@ use std::time::{Duration, Instant};
 
 use xtask_call::Call;
 
+use super::excerpt::{LINES_MAX, excerpt, is_progress};
+
 /// A named command that can be repeated by hand.
 #[derive(Clone, Debug)]
 pub(super) struct Step {
@@ -28,6 +30,8 @@ pub(super) struct Results {
     running: String,
     lines: Vec<String>,
     times: Vec<(String, Duration)>,
+    /// The name and output of each failed step.
+    failures: Vec<(String, String)>,
 }
 
 impl Results {
@@ -37,17 +41,23 @@ impl Results {
         // Suites that are run without cargo print no such line themselves.
         self.running = format!("Running {name}");
         let (began, mut kept) = (Instant::now(), String::new());
-        let outcome = if background {
-            let outcome = call.clone().niced().quiet().run_watched(|line| {
-                self.take(line);
+        let watch = |line: &str| {
+            self.take(line);
+            if !is_progress(&without_colours(line)) {
                 kept.extend([line, "\n"]);
-            });
+            }
+        };
+        let outcome = if background {
+            let outcome = call.clone().niced().quiet().run_watched(watch);
             print!("\n== {name}\n+ {call}\n{kept}");
             outcome
         } else {
             println!("\n== {name}");
-            call.run_watched(|line| self.take(line))
+            call.run_watched(watch)
         };
+        if outcome.is_err() {
+            self.failures.push((name.clone(), without_colours(&kept)));
+        }
         let suffix = if background { " (background)" } else { "" };
         self.times
             .push((format!("{name}{suffix}"), began.elapsed()));
@@ -58,6 +68,7 @@ impl Results {
     pub(super) fn extend(&mut self, other: Self) {
         self.lines.extend(other.lines);
         self.times.extend(other.times);
+        self.failures.extend(other.failures);
     }
 
     fn take(&mut self, line: &str) {
@@ -79,6 +90,13 @@ impl Results {
         println!("\n== times");
         for (name, time) in &self.times {
             println!("{:>9}  {name}", seconds(*time));
+        }
+    }
+
+    pub(super) fn print_failures(&self) {
+        for (name, output) in &self.failures {
+            let lines = excerpt(output, LINES_MAX / self.failures.len());
+            println!("\n== failure of {name}\n{}", lines.join("\n"));
         }
     }
 }
