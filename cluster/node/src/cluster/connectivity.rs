@@ -2,7 +2,8 @@
 //!
 //! A restarted node can have a majority while one peer still dials its previous address. If it led
 //! shards then, that peer's clients would wait. If it reported that it is ready, a rolling restart
-//! would stop the only node that both can reach.
+//! would stop the only node that both can reach. The links of a partitioned node also return one
+//! by one. As a leader it would declare the missing peer down, and redeliver that peer's messages.
 //!
 //! Invariant: a node that does not report its links, such as an older version, blocks nothing.
 
@@ -26,6 +27,10 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// The longest wait for a started node's links, which outlasts common DNS caches. Without a limit,
 /// one link that stays broken would block rolling restarts and drains for ever.
 pub const LINKS_WAIT: Duration = Duration::from_secs(300);
+/// The longest wait for the links of a node that has not restarted. It covers a few reconnects.
+const RELINK_WAIT: Duration = Duration::from_secs(30);
+/// A transfer needs a newer check than this, because this node may not notice a peer's lost link.
+const CHECK_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// Lets other nodes query this node's links.
 pub(super) fn serve(rpc: &NodeRpc, links: Links) {
@@ -80,30 +85,40 @@ impl LinkMap {
 
 /// Withholds leaderships from each peer process until it is linked with all running nodes.
 #[derive(Debug, Default)]
-pub(super) struct LeaderGate(BTreeMap<NodeId, Process>);
+pub(super) struct LeaderGate {
+    processes: BTreeMap<NodeId, Process>,
+    checked_at: Option<Instant>,
+}
 
 #[derive(Debug)]
 struct Process {
     incarnation: u64,
     /// The end of the wait, or `None` if the process may lead.
     waits_until: Option<Instant>,
+    /// A wait has begun for the links that are missing now, so they cause no second one.
+    has_waited: bool,
 }
 
 impl LeaderGate {
     /// Records the peers that have started. Returns true if a connected peer is waiting.
     pub(super) fn note_links(&mut self, links: &[LinkStatus], now: Instant) -> bool {
-        self.0
+        self.processes
             .retain(|node, _| links.iter().any(|it| it.peer == *node));
         let mut is_waiting = false;
         for link in links {
+            if let Some(process) = self.processes.get_mut(&link.peer) {
+                // A long partition must not use up the wait that follows it.
+                process.has_waited &= link.is_responsive;
+            }
             let Some(incarnation) = link.connected else {
                 continue;
             };
             let started = || Process {
                 incarnation,
                 waits_until: Some(now + LINKS_WAIT),
+                has_waited: true,
             };
-            let process = self.0.entry(link.peer).or_insert_with(started);
+            let process = self.processes.entry(link.peer).or_insert_with(started);
             if process.incarnation != incarnation {
                 *process = started();
             }
@@ -113,17 +128,25 @@ impl LeaderGate {
         is_waiting
     }
 
-    /// Ends the wait of the peers that have all their links.
-    pub(super) fn admit(&mut self, map: &LinkMap) {
-        for (node, process) in &mut self.0 {
+    /// Ends the wait of the peers that have all their links, and begins one for the other peers.
+    pub(super) fn check(&mut self, map: &LinkMap, now: Instant) {
+        self.checked_at = Some(now);
+        for (node, process) in &mut self.processes {
             if map.unlinked_with(*node).is_empty() {
-                process.waits_until = None;
+                (process.waits_until, process.has_waited) = (None, false);
+            } else if !std::mem::replace(&mut process.has_waited, true) {
+                process.waits_until = process.waits_until.max(Some(now + RELINK_WAIT));
             }
         }
     }
 
+    /// Whether [`Self::may_lead`] needs a new [`Self::check`] first.
+    pub(super) fn is_outdated(&self, now: Instant) -> bool {
+        self.checked_at.is_none_or(|at| at + CHECK_AGE_MAX <= now)
+    }
+
     pub(super) fn may_lead(&self, node: NodeId) -> bool {
-        let process = self.0.get(&node);
+        let process = self.processes.get(&node);
         process.is_some_and(|it| it.waits_until.is_none())
     }
 }
@@ -207,21 +230,50 @@ mod tests {
     }
 
     #[test]
+    fn peer_waits_for_all_its_links_after_a_partition_of_any_length() {
+        let (mut gate, mut now, peer) = (LeaderGate::default(), Instant::now(), NodeId(2));
+        let links = [link(2, 1), link(3, 1)];
+        let partly_healed = map(&[(1, &[2, 3]), (2, &[1, 3]), (3, &[1])]);
+        gate.note_links(&links, now);
+        gate.check(&map(&[(1, &[2, 3])]), now);
+        assert!(gate.may_lead(peer) && !gate.is_outdated(now));
+        assert!(gate.is_outdated(now + CHECK_AGE_MAX));
+
+        // This node's own link survives the first partition, but not the second one.
+        for is_responsive in [true, false] {
+            let mut during = links.clone();
+            during[0].is_responsive = is_responsive;
+            gate.note_links(&during, now);
+            now += LINKS_WAIT;
+            for may_lead in [false, true] {
+                gate.note_links(&links, now);
+                gate.check(&partly_healed, now);
+                assert_eq!(gate.may_lead(peer), may_lead);
+                now += RELINK_WAIT;
+            }
+        }
+    }
+
+    #[test]
     fn restarted_peer_may_lead_once_it_has_all_links_or_has_waited_too_long() {
         let (mut gate, now, peer) = (LeaderGate::default(), Instant::now(), NodeId(2));
         let complete = map(&[(1, &[2, 3]), (2, &[1, 3]), (3, &[1, 2])]);
         let broken = map(&[(1, &[2, 3]), (2, &[1]), (3, &[1])]);
         assert!(gate.note_links(&[link(2, 1), link(3, 1)], now));
         assert!(!gate.may_lead(peer));
-        gate.admit(&complete);
+        gate.check(&complete, now);
         assert!(gate.may_lead(peer));
         assert!(!gate.note_links(&[link(2, 1), link(3, 1)], now));
 
         let restarted = [link(2, 2), link(3, 1)];
         assert!(gate.note_links(&restarted, now));
-        gate.admit(&broken);
+        gate.check(&broken, now);
+        assert!(gate.note_links(&restarted, now + RELINK_WAIT));
         assert!(!gate.may_lead(peer));
-        assert!(gate.may_lead(NodeId(3)), "only the restarted node waits");
+        assert!(
+            gate.may_lead(NodeId(3)),
+            "only a restarted node waits longer"
+        );
         assert!(!gate.note_links(&restarted, now + LINKS_WAIT));
         assert!(gate.may_lead(peer));
     }

@@ -1,5 +1,6 @@
 //! The task that collects node reports, calls [`placement::driver`] and executes its decisions.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -37,6 +38,8 @@ pub(crate) struct PlacementDriver {
     reachable: watch::Receiver<BTreeSet<NodeId>>,
     links: Links,
     gate: LeaderGate,
+    /// A leadership transfer waits for a new check of the links.
+    needs_link_check: Cell<bool>,
     driver: Driver,
     begin: Instant,
     /// When all nodes are queried next.
@@ -56,6 +59,7 @@ impl PlacementDriver {
             reachable: cluster.reachable(),
             links: cluster.links.clone(),
             gate: LeaderGate::default(),
+            needs_link_check: Cell::new(false),
             driver: Driver::new(cluster.placement.clone()),
             begin: now,
             overview_at: now,
@@ -92,7 +96,7 @@ impl PlacementDriver {
 
     /// Runs one round. Returns true if another one is needed soon.
     async fn work(&mut self) -> bool {
-        self.admit_started_peers().await;
+        self.check_links().await;
         let directory = self.directory.borrow_and_update().clone();
         if directory.cluster.is_none() || is_settled_alone(&directory) {
             return false;
@@ -115,11 +119,12 @@ impl PlacementDriver {
         stepped || laid_out
     }
 
-    /// Checks the links of the peers that may not receive leaderships yet.
-    async fn admit_started_peers(&mut self) {
-        if self.gate.note_links(&self.links.status(), Instant::now()) {
+    /// Checks the links before a transfer, and while a peer may not receive leaderships.
+    async fn check_links(&mut self) {
+        let is_waiting = self.gate.note_links(&self.links.status(), Instant::now());
+        if self.needs_link_check.take() || is_waiting {
             let map = LinkMap::query(&self.rpc, &self.links).await;
-            self.gate.admit(&map);
+            self.gate.check(&map, Instant::now());
         }
     }
 
@@ -143,8 +148,12 @@ impl PlacementDriver {
             led,
         };
         let is_gated = !must_yield(led);
-        let must_not_lead =
-            |node| self.rpc.leaving.has(node) || (is_gated && !self.gate.may_lead(node));
+        let is_outdated = self.gate.is_outdated(Instant::now());
+        let must_wait = |node| {
+            self.needs_link_check.set(is_outdated);
+            is_outdated || !self.gate.may_lead(node)
+        };
+        let must_not_lead = |node| self.rpc.leaving.has(node) || (is_gated && must_wait(node));
         let now = self.now();
         let Steps { mut steps, is_busy } = self.driver.step(&view, must_not_lead, now);
         if is_recovering {
@@ -157,7 +166,7 @@ impl PlacementDriver {
         if !steps.is_empty() {
             self.rpc.registrar.lane.act(steps);
         }
-        is_busy
+        is_busy || self.needs_link_check.get()
     }
 
     /// Updates the replica assignments, on the leader of shard 0. Returns true if a change was
