@@ -16,6 +16,8 @@ use lapin::{
 
 /// The time limit for one response of the broker.
 const ANSWER_LIMIT: Duration = Duration::from_secs(20);
+/// The time limit for an event, which may follow only after a disk was filled or drained.
+const EVENT_LIMIT: Duration = Duration::from_secs(120);
 /// The prefetch count of [`Client::consume`]. `ACK_EVERY` deliveries share one acknowledgement.
 const PREFETCH: u16 = 2_000;
 const ACK_EVERY: u64 = 500;
@@ -92,11 +94,7 @@ impl Client {
 
     /// Publishes a persistent message to a queue, without waiting for its confirm.
     pub(crate) async fn send(&self, queue: &str, body: &[u8]) -> Result<PublisherConfirm> {
-        let options = BasicPublishOptions::default();
-        let properties = BasicProperties::default().with_delivery_mode(2);
-        let publish =
-            self.channel
-                .basic_publish("".into(), queue.into(), options, body, properties);
+        let publish = send_when_unblocked(&self.channel, queue, body);
         answer("a publish to be taken", publish).await
     }
 
@@ -158,6 +156,19 @@ impl Client {
     }
 }
 
+/// [`Client::send`] without a time limit. lapin writes nothing while its connection is blocked, not
+/// even the rest of a publish that it has begun.
+pub(crate) async fn send_when_unblocked(
+    channel: &Channel,
+    queue: &str,
+    body: &[u8],
+) -> lapin::Result<PublisherConfirm> {
+    let options = BasicPublishOptions::default();
+    let properties = BasicProperties::default().with_delivery_mode(2);
+    let publish = channel.basic_publish("".into(), queue.into(), options, body, properties);
+    publish.await
+}
+
 /// Waits until the events of a connection satisfy `found`.
 pub(crate) async fn event(
     what: &str,
@@ -172,8 +183,8 @@ pub(crate) async fn event(
         }
         bail!("the connection ended, waiting for {what}")
     };
-    match tokio::time::timeout(ANSWER_LIMIT, search).await {
+    match tokio::time::timeout(EVENT_LIMIT, search).await {
         Ok(event) => event,
-        Err(_) => bail!("waited {ANSWER_LIMIT:?} for {what}"),
+        Err(_) => bail!("waited {EVENT_LIMIT:?} for {what}"),
     }
 }

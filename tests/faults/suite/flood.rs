@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use futures_lite::{Stream, StreamExt};
-use lapin::options::{BasicAckOptions, BasicPublishOptions};
-use lapin::{BasicProperties, Confirmation, Event, PublisherConfirm};
+use lapin::options::BasicAckOptions;
+use lapin::{Confirmation, Event, PublisherConfirm};
 use tokio::task::JoinHandle;
 
-use crate::client::{Client, answer, event};
+use crate::client::{Client, answer, event, send_when_unblocked};
 
 /// Publishes messages, numbered from 0, until it is stopped.
 pub(crate) struct Flood {
@@ -30,7 +30,12 @@ pub(crate) struct Answers {
 impl Answers {
     /// Waits for a message's confirm or nack, and records it.
     pub(crate) async fn take(&mut self, number: u64, confirm: PublisherConfirm) -> Result<()> {
-        match answer("an ack or a nack", confirm).await? {
+        let confirmation = answer("an ack or a nack", confirm).await?;
+        self.record(number, confirmation)
+    }
+
+    fn record(&mut self, number: u64, confirmation: Confirmation) -> Result<()> {
+        match confirmation {
             Confirmation::Ack(None) => self.confirmed.insert(number),
             Confirmation::Nack(_) => self.refused.insert(number),
             other => bail!("message {number}: {other:?}"),
@@ -69,23 +74,19 @@ impl Flood {
         let events = Box::pin(publisher.connection.events_listener());
         let stopped = Arc::new(AtomicBool::new(false));
         let (channel, stop) = (publisher.channel.clone(), Arc::clone(&stopped));
+        // This task waits for as long as the alarm lasts. `Self::drain` detects a lack of progress.
         let task = tokio::spawn(async move {
             let mut confirms = Vec::new();
             while !stop.load(Ordering::Relaxed) {
                 let number = confirms.len() as u64;
                 ensure!(number < limit, "{limit} messages, and never blocked");
-                let options = BasicPublishOptions::default();
-                let properties = BasicProperties::default().with_delivery_mode(2);
                 let body = body(number, bytes);
-                let publish =
-                    channel.basic_publish("".into(), queue.into(), options, &body, properties);
-                // lapin delays the publish while the connection is blocked.
-                confirms.push(answer("a publish to be taken", publish).await?);
+                confirms.push(send_when_unblocked(&channel, queue, &body).await?);
                 tokio::task::yield_now().await;
             }
             let mut answers = Answers::default();
             for (number, confirm) in (0..).zip(confirms) {
-                answers.take(number, confirm).await?;
+                answers.record(number, confirm.await?)?;
             }
             Ok(answers)
         });

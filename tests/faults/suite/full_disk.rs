@@ -17,7 +17,7 @@ use tokio::runtime::Runtime;
 use crate::admin::done;
 use crate::alarms::{health, health_becomes};
 use crate::broker::Node;
-use crate::client::{Client, Kind};
+use crate::client::{Client, Kind, send_when_unblocked};
 use crate::flood::{Flood, body, number_of};
 use crate::system::POLL;
 use crate::{Context, Ignored};
@@ -194,7 +194,7 @@ pub(crate) fn kill_on_a_full_disk_loses_nothing(
     let running = node.start()?;
     runtime.block_on(drain_and_publish_again(
         &node,
-        blocked.sent - blocked.waiting.len() as u64,
+        blocked.sent - blocked.waiting,
     ))?;
     running.stop()?;
     drop(disk);
@@ -262,7 +262,7 @@ fn move_dead_letters(
     let set = ["policy", "set", "die", &format!("^{QUEUE}"), &policy];
     done(&node, &set)?;
     runtime.block_on(async {
-        let (count, waiting) = (blocked.sent, blocked.waiting.len() as u64);
+        let (count, waiting) = (blocked.sent, blocked.waiting);
         let mut found = Vec::new();
         // Publishes that wait for space may arrive only after the other dead letters are
         // acknowledged.
@@ -294,8 +294,8 @@ fn move_dead_letters(
 struct Blocked {
     _client: Client,
     sent: u64,
-    /// The last messages, which wait for space.
-    waiting: VecDeque<PublisherConfirm>,
+    /// The number of messages at the end that may still wait for space.
+    waiting: u64,
 }
 
 /// Publishes until the disk alarm is raised. No message may be refused.
@@ -304,21 +304,32 @@ async fn fill(node: &Node, queues: &[String], body_bytes: usize) -> Result<Block
     for queue in queues {
         client.declare(queue, Kind::Durable).await?;
     }
-    let (mut sent, mut waiting) = (0, VecDeque::new());
+    let (mut sent, mut sending, mut confirms) = (0, None, VecDeque::<PublisherConfirm>::new());
     let mut progressed = Instant::now();
-    // More would not fit into the socket buffers of a blocked connection.
     let window = WINDOW.min((1 << 20) / body_bytes);
     while sent < 2 * DISK_BYTES / body_bytes as u64 && progressed.elapsed() < RESUME_LIMIT {
-        if waiting.len() < window && !client.connection.status().blocked() {
-            let queue = &queues[sent as usize % queues.len()];
-            waiting.push_back(client.send(queue, &body(sent, body_bytes)).await?);
-            (sent, progressed) = (sent + 1, Instant::now());
-        } else if let Some(first) = waiting.front_mut()
+        if sending.is_none() && confirms.len() < window {
+            let queue = queues[sent as usize % queues.len()].clone();
+            let (channel, body) = (client.channel.clone(), body(sent, body_bytes));
+            let send = async move { send_when_unblocked(&channel, &queue, &body).await };
+            (sent, sending, progressed) = (sent + 1, Some(Box::pin(send)), Instant::now());
+        }
+        if let Some(send) = &mut sending
+            && let Ok(confirm) = tokio::time::timeout(POLL, send).await
+        {
+            confirms.push_back(confirm?);
+            sending = None;
+        } else if let Some(first) = confirms.front_mut()
             && let Ok(confirmation) = tokio::time::timeout(POLL, first).await
         {
             ensure!(confirmation?.is_ack(), "a message was refused");
-            waiting.pop_front();
+            confirms.pop_front();
         } else if health(node)?.0 == 503 {
+            let waiting = confirms.len() as u64 + u64::from(sending.is_some());
+            // The alarm can interrupt a publish, which then ends only once there is space.
+            if let Some(send) = sending {
+                tokio::spawn(send);
+            }
             return Ok(Blocked {
                 _client: client,
                 sent,

@@ -15,7 +15,7 @@ use lapin::options::BasicAckOptions;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-use crate::client::{Client, Kind};
+use crate::client::{Client, Kind, send_when_unblocked};
 use crate::flood::{body, number_of};
 use crate::system::POLL;
 
@@ -267,7 +267,11 @@ async fn publish(client: Client, queue: String, at: usize, shared: Arc<Shared>) 
                 break;
             }
             lock(&shared.queues[at]).sent.push(Instant::now());
-            let confirm = client.send(&queue, &body(number, BODY_BYTES)).await?;
+            // A partitioned node blocks its publishers for as long as the fault lasts.
+            let body = body(number, BODY_BYTES);
+            let send = send_when_unblocked(&client.channel, &queue, &body);
+            let confirm = tokio::time::timeout(CONFIRM_LIMIT, send).await;
+            let confirm = confirm.with_context(|| format!("message {number} stayed blocked"))??;
             sender.send((number, confirm)).await?;
             // tidy: allow sleep: this sets the rate of the load
             tokio::time::sleep(PACE).await;

@@ -23,12 +23,15 @@ pub(crate) fn cluster_kill_9(context: &Context, runtime: &Runtime) -> Result<()>
     let uris: Vec<_> = uris.collect();
     for _ in 0..rounds {
         let victim = seed.below(cluster.nodes.len());
-        let mut perf = None;
+        let mut perf = None::<Perf>;
         let tally = runtime.block_on(survive(
             &mut cluster,
             "kill",
             victim,
             async |cluster| {
+                if let Some(previous) = perf.take() {
+                    previous.wait(PERF_LIMIT)?;
+                }
                 // Started only now, so that it still runs at the kill however slow the setup was.
                 let started = Perf::start_at(&cluster.nodes[0], &uris, "throughput", PERF)?;
                 perf.insert(started).await_traffic(PERF_LIMIT)?;
