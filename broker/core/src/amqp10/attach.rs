@@ -215,6 +215,7 @@ impl Amqp10Session {
         let queue = self.client.endpoint.readable_queue(cx, &name)?;
         let (mut stream, mut applied) = (None, BytesMut::new());
         if queue.is_stream {
+            check_stream_source(asked)?;
             let found = stream_filters::subscription(asked.filter);
             let found = found.map_err(|it| Stop::link(condition::INVALID_FIELD, it))?;
             (stream, applied) = (Some(found.0), found.1);
@@ -338,7 +339,9 @@ fn check_supported(attach: &Attach<'_>) -> Result<(), Stop> {
 fn check_queue_source(source: &Source<'_>) -> Result<(), Stop> {
     let text = if source.distribution_mode == Some(Symbol("copy")) {
         "only streams can be browsed (distribution-mode copy)"
-    } else if source.filter.is_some_and(|it| it.iter().any(is_selector)) {
+    } else if has_filter(source, |it| {
+        is_selector(it) || filter::Kind::of(it).is_some()
+    }) {
         "queues do not support message selectors; use a stream with a filter"
     } else {
         return Ok(());
@@ -346,15 +349,30 @@ fn check_queue_source(source: &Source<'_>) -> Result<(), Stop> {
     Err(Stop::link(condition::NOT_IMPLEMENTED, text))
 }
 
+/// Ignoring a selector would deliver the messages that the client meant to exclude.
+fn check_stream_source(source: &Source<'_>) -> Result<(), Stop> {
+    if has_filter(source, is_selector) {
+        let text = "streams do not support JMS selectors; use the filter amqp:sql-filter";
+        return Err(Stop::link(condition::NOT_IMPLEMENTED, text));
+    }
+    Ok(())
+}
+
 /// A client can choose any key for a filter, so the descriptor counts too.
-fn is_selector((key, value): (Value<'_>, Value<'_>)) -> bool {
-    let selects = |name: Value<'_>| {
-        let is_jms = matches!(
-            name,
-            Value::Ulong(0x468c_0000_0004)
-                | Value::Symbol(b"jms-selector" | b"apache.org:selector-filter:string")
-        );
-        is_jms || filter::Kind::of(name).is_some()
-    };
-    selects(key) || matches!(value, Value::Described(it) if selects(it.descriptor()))
+fn has_filter(source: &Source<'_>, is_wanted: fn(Value<'_>) -> bool) -> bool {
+    source
+        .filter
+        .unwrap_or_default()
+        .iter()
+        .any(|(key, value)| {
+            is_wanted(key) || matches!(value, Value::Described(it) if is_wanted(it.descriptor()))
+        })
+}
+
+fn is_selector(name: Value<'_>) -> bool {
+    matches!(
+        name,
+        Value::Ulong(0x468c_0000_0004)
+            | Value::Symbol(b"jms-selector" | b"apache.org:selector-filter:string")
+    )
 }

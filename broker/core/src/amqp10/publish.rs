@@ -22,6 +22,7 @@ use crate::client::Client;
 use crate::endpoint::context::StepContext;
 use crate::endpoint::producer::Publish;
 use crate::endpoint::producer::confirms::{Confirm, Range};
+use crate::exception::Exception;
 use crate::message::amqp10::Buffers;
 
 /// The credit of a new link, and the most that a link gets once a queue has slowed it.
@@ -220,11 +221,26 @@ impl Receiver {
         let seq = (!delivery.is_settled).then_some(u64::from(delivery.id));
         state
             .channel
-            .publish(&publish, properties, body, seq, client, cx)?;
+            .publish(&publish, properties, body, seq, client, cx)
+            .map_err(|error| refusal(error, properties, client, cx))?;
         if seq.is_some() {
             state.channel.confirms.issue();
         }
         Ok(())
+    }
+}
+
+/// RabbitMQ reports another user's id as a failed precondition only in AMQP 0-9-1.
+#[cold]
+fn refusal(
+    error: Exception,
+    properties: Properties<'_>,
+    client: &Client<Shared>,
+    cx: &StepContext<'_, '_>,
+) -> Stop {
+    match client.endpoint.check_user_id(properties, cx) {
+        Err(forged) => Stop::link(condition::UNAUTHORIZED_ACCESS, forged.text),
+        Ok(()) => error.into(),
     }
 }
 
@@ -337,10 +353,14 @@ impl Amqp10Session {
         message: &[u8],
         cx: &mut StepContext<'_, '_>,
     ) -> Result<(), Stop> {
-        let sections = Sections::scan(message).map_err(|it| Stop::Link(it.into()))?;
         let Some((state, receiver)) = self.links.get_mut(number).and_then(Link::receiver) else {
             return Ok(());
         };
+        let message = match receiver.is_publisher() {
+            true => message,
+            false => without_leading_null(message),
+        };
+        let sections = Sections::scan(message).map_err(|it| Stop::Link(it.into()))?;
         let (session, ids) = (state.session, (delivery.id, delivery.id));
         if !receiver.is_publisher() {
             self.take_request(number, &sections, cx)?;
@@ -428,4 +448,11 @@ fn write_disposition(
         batchable: false,
     };
     frame::encode(out, session, &disposition);
+}
+
+/// RabbitMQ's Python client puts the null body of a `GET` or `DELETE` before the properties, which
+/// the standard forbids.
+fn without_leading_null(request: &[u8]) -> &[u8] {
+    const NULL_BODY: &[u8] = &[0x00, 0x53, 0x77, 0x40];
+    request.strip_prefix(NULL_BODY).unwrap_or(request)
 }

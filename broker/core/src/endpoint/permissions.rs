@@ -180,7 +180,7 @@ impl Endpoint {
     }
 
     /// Refuses a `user_id` property that names another user (406).
-    pub(super) fn check_user_id(
+    pub(crate) fn check_user_id(
         &self,
         properties: Properties<'_>,
         cx: &StepContext<'_, '_>,

@@ -37,7 +37,7 @@ pub(super) struct Pending {
     token: Token,
     /// The encoded `message-id`.
     id: BytesMut,
-    statuses: Statuses,
+    template: Template,
 }
 
 /// A request whose token is being verified. Reading pauses meanwhile, so there is at most one.
@@ -47,16 +47,17 @@ pub(super) struct Renewal {
     id: BytesMut,
 }
 
-/// The status codes that depend on the kind of request.
+/// The parts of a response that depend on its request.
 #[derive(Clone, Copy)]
-struct Statuses {
-    declared: u16,
-    not_found: u16,
+struct Template {
+    declared_status: u16,
+    missing_status: u16,
+    asks_durable: bool,
 }
 
 enum Progress<'a> {
     Done(Response),
-    Running(Token, Statuses),
+    Running(Token, Template),
     Renew(&'a [u8]),
 }
 
@@ -105,11 +106,11 @@ impl Amqp10Session {
         }
         let id = Writer::collect(|it| _ = it.value(properties.message_id));
         match (progress, self.pending(link)) {
-            (Progress::Running(token, statuses), Some(pending)) => {
+            (Progress::Running(token, template), Some(pending)) => {
                 *pending = Some(Box::new(Pending {
                     token,
                     id,
-                    statuses,
+                    template,
                 }));
             }
             (Progress::Running(..), None) => {}
@@ -131,28 +132,31 @@ impl Amqp10Session {
         let queue = request.queue().unwrap_or_default();
         Stop::wait_unless(self.client.may_find_queue(queue, cx))?;
         let vhost = cx.vhost(&self.client.endpoint, b"")?;
-        let statuses = Statuses {
-            declared: if vhost.queue(queue).is_some() {
+        let asks_durable =
+            matches!(&request, Request::Run(Operation::DeclareQueue(it)) if it.durable);
+        let template = Template {
+            declared_status: if vhost.queue(queue).is_some() {
                 200
             } else {
                 201
             },
-            not_found: if matches!(request, Request::Run(Operation::Bind(_))) {
+            missing_status: if matches!(request, Request::Run(Operation::Bind(_))) {
                 400
             } else {
                 404
             },
+            asks_durable,
         };
         let operation = match request {
             Request::Run(Operation::DeclareQueue(it))
                 if it.passive && self.client.endpoint.reply_consumer(&it.name, cx).is_some() =>
             {
-                return Ok(Progress::Done(self.describe_queue(
-                    200,
-                    &it.name,
-                    (0, 1),
-                    cx,
-                )));
+                let template = Template {
+                    declared_status: 200,
+                    ..template
+                };
+                let response = self.describe_queue(template, &it.name, (0, 1), cx);
+                return Ok(Progress::Done(response));
             }
             Request::Run(operation) => operation,
             Request::ListBindings(bind) => {
@@ -170,8 +174,8 @@ impl Amqp10Session {
             Request::RenewToken(token) => return Ok(Progress::Renew(token)),
         };
         Ok(match self.client.start(operation, link, cx) {
-            Started::Done(result) => Progress::Done(self.response_to(result, statuses, cx)),
-            Started::Waiting(token) => Progress::Running(token, statuses),
+            Started::Done(result) => Progress::Done(self.response_to(result, template, cx)),
+            Started::Waiting(token) => Progress::Running(token, template),
         })
     }
 
@@ -200,7 +204,7 @@ impl Amqp10Session {
             .pending(link)
             .and_then(|it| it.take_if(|it| it.token == token))
         {
-            let response = self.response_to(result, pending.statuses, cx);
+            let response = self.response_to(result, pending.template, cx);
             self.respond(link, &pending.id, &response, cx);
         }
     }
@@ -224,6 +228,7 @@ impl Amqp10Session {
         self.respond(renewal.link, &renewal.id, &response, cx);
         self.serve_due(cx);
         if let Some(text) = refusal {
+            self.client.endpoint.requeue_all(cx.work);
             self.close(&Fault::new(condition::UNAUTHORIZED_ACCESS, text), cx);
         }
     }
@@ -237,7 +242,7 @@ impl Amqp10Session {
     fn response_to(
         &self,
         result: Result<Answer, Exception>,
-        statuses: Statuses,
+        template: Template,
         cx: &StepContext<'_, '_>,
     ) -> Response {
         match result {
@@ -245,7 +250,7 @@ impl Amqp10Session {
                 name,
                 ready,
                 consumers,
-            }) => self.describe_queue(statuses.declared, &name, (ready, consumers), cx),
+            }) => self.describe_queue(template, &name, (ready, consumers), cx),
             Ok(Answer::QueueDeleted { messages } | Answer::QueuePurged { messages }) => {
                 Response::removed(messages)
             }
@@ -254,7 +259,7 @@ impl Amqp10Session {
             Err(error) => {
                 let status = match error.code {
                     ReplyCode::AccessRefused => 403,
-                    ReplyCode::NotFound => statuses.not_found,
+                    ReplyCode::NotFound => template.missing_status,
                     ReplyCode::PreconditionFailed => 409,
                     ReplyCode::InternalError | ReplyCode::ResourceError => 503,
                     _ => 400,
@@ -266,7 +271,7 @@ impl Amqp10Session {
 
     fn describe_queue(
         &self,
-        status: u16,
+        template: Template,
         name: &[u8],
         (messages, consumers): (u64, u32),
         cx: &StepContext<'_, '_>,
@@ -287,12 +292,16 @@ impl Amqp10Session {
             return Response::error(404, &endpoint.no_queue(name).text);
         };
         let replicas = cx.env.shards.node_names(shard);
+        // The row of an exclusive queue is never durable, but RabbitMQ repeats the request's flag.
+        let durable =
+            row.is_some_and(|it| it.durable || it.is_exclusive() && template.asks_durable);
         Response::queue(
-            status,
+            template.declared_status,
             &QueueInfo {
                 name,
                 vhost,
                 row,
+                durable,
                 messages,
                 consumers,
                 replicas,

@@ -5,7 +5,7 @@ use warren_protocol::amqp10::{Map, Value};
 
 use super::table;
 use crate::amqp10::address::{self, NAME_BYTES_MAX};
-use crate::definitions::{Bind, DeclareExchange, DeclareQueue, DestinationKind};
+use crate::definitions::{Bind, DeclareExchange, DeclareQueue, DestinationKind, ExchangeKind};
 use crate::operations::Operation;
 
 pub(super) enum Request<'a> {
@@ -150,9 +150,14 @@ impl Body<'_> {
     }
 
     fn exchange(&self, name: Vec<u8>) -> Result<Operation, String> {
+        let kind = self.text("type")?.unwrap_or_else(|| b"direct".to_vec());
+        // The operation would answer 409, which clients read as "exists with other settings".
+        if ExchangeKind::from_name(&kind).is_none() {
+            return Err(format!("unknown exchange type '{}'", kind.escape_ascii()));
+        }
         Ok(Operation::DeclareExchange(DeclareExchange {
             name,
-            kind: self.text("type")?.unwrap_or_else(|| b"direct".to_vec()),
+            kind,
             passive: false,
             durable: self.flag("durable", true)?,
             auto_delete: self.flag("auto_delete", false)?,

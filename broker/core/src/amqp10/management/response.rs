@@ -19,6 +19,7 @@ pub(super) struct QueueInfo<'a> {
     pub(super) vhost: &'a str,
     /// A direct reply-to address has no row.
     pub(super) row: Option<&'a QueueRow>,
+    pub(super) durable: bool,
     pub(super) messages: u64,
     pub(super) consumers: u32,
     /// The names of the queue's nodes, the leader first.
@@ -55,7 +56,7 @@ impl Response {
             map.string("name").string(info.name);
             map.string("vhost").string(info.vhost);
             map.string("type").string(kind);
-            map.string("durable").bool(row.is_some_and(|it| it.durable));
+            map.string("durable").bool(info.durable);
             map.string("auto_delete")
                 .bool(row.is_none_or(|it| it.auto_delete));
             map.string("exclusive")

@@ -14,6 +14,7 @@ fn requests_get_the_status_codes_of_rabbitmq() {
         ("GET /queues/none", &[], "404"),
         ("DELETE /queues/none", &[], "200"),
         ("DELETE /queues/none/messages", &[], "404"),
+        ("PUT /exchanges/x", &[("type", "none")], "400"),
         ("PUT /exchanges/x", &[], "204"),
         (
             "POST /bindings",
@@ -68,4 +69,44 @@ fn pipelined_requests_run_in_order_and_their_responses_wait_for_credit() {
     }
     assert_eq!(rig.release(), NOTHING);
     assert_eq!(rig.allow(1, 2, false), ["201", "200"]);
+}
+
+#[test]
+fn null_body_may_precede_the_properties_only_in_a_request() {
+    let mut message = Writer::collect(|it| _ = it.described(descriptor::AMQP_VALUE).null());
+    message.extend_from_slice(&addressed("/queues/q1", "GET", &[]));
+    let mut rig = Rig::new();
+    rig.sender(MANAGEMENT, "/management");
+    rig.receiver(MANAGEMENT + 1, "/management");
+    rig.allow(MANAGEMENT + 1, 1, false);
+    assert_eq!(rig.transfer(MANAGEMENT, &message), ["200"]);
+    let mut rig = Rig::new();
+    rig.sender(0, "/queues/q1");
+    assert_eq!(rig.transfer(0, &message), ["detach decode-error"]);
+}
+
+#[test]
+fn stream_refuses_a_jms_selector() {
+    let mut rig = Rig::new();
+    rig.request("PUT /queues/new", &[("x-queue-type", "stream")]);
+    let filters =
+        Writer::collect(|it| _ = it.map(|map| _ = map.symbol("jms-selector").string("a = 1")));
+    let mut attach = receiver(1, "/queues/new");
+    attach.source.as_mut().unwrap().filter = Map::parse(&filters);
+    assert_eq!(
+        rig.send(&attach, &[]),
+        ["refusal", "detach not-implemented"]
+    );
+}
+
+#[test]
+fn exclusive_queue_is_reported_with_the_requested_durability() {
+    for (text, durable) in [("true", true), ("false", false)] {
+        let mut rig = Rig::new();
+        rig.request("PUT /queues/q", &[("exclusive", "true"), ("durable", text)]);
+        let Some(Value::Map(fields)) = rig.last().value() else {
+            panic!("not a map")
+        };
+        assert_eq!(fields.get("durable"), Some(Value::Bool(durable)));
+    }
 }

@@ -327,10 +327,11 @@ fn request(line: &str, fields: &[(&str, &str)]) -> BytesMut {
             .iter()
             .filter(|it| it.0.starts_with("x-") == are_arguments)
         {
-            map.string(key).value(
-                text.parse()
-                    .map_or(Value::String(text.as_bytes()), Value::Long),
-            );
+            map.string(key).value(match (text.parse(), text.parse()) {
+                (Ok(number), _) => Value::Long(number),
+                (_, Ok(flag)) => Value::Bool(flag),
+                _ => Value::String(text.as_bytes()),
+            });
         }
     };
     let all =

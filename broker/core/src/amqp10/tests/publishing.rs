@@ -192,3 +192,20 @@ fn older_addresses_can_be_forbidden() {
     assert!(!rig.has_queue("new"));
     assert_eq!(rig.receiver(2, "/queues/q1"), ["attach"]);
 }
+
+#[test]
+fn user_id_of_another_user_is_unauthorized() {
+    let mut rig = Rig::new();
+    rig.sender(0, "/queues/q1");
+    for (user, outcome) in [
+        ("guest", "accepted 0-0"),
+        ("bob", "detach unauthorized-access"),
+    ] {
+        let fields = |it: &mut Writer<'_>| _ = it.null().binary(user.as_bytes());
+        let message = Writer::collect(|it| {
+            it.composite(descriptor::PROPERTIES, fields)
+                .raw(&data(b"a"));
+        });
+        assert_eq!(rig.transfer(0, &message), [outcome]);
+    }
+}

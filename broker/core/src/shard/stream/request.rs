@@ -226,7 +226,8 @@ impl Filter {
         let value = headers.and_then(|it| it.get(FILTER_VALUE).ok()??.as_long_str());
         value.map_or(self.matches_unfiltered, |value| {
             let found = self.values.binary_search_by(|it| it[..].cmp(value));
-            found.is_ok()
+            // As in RabbitMQ, a message with an empty value counts as unfiltered.
+            found.is_ok() || value.is_empty() && self.matches_unfiltered
         })
     }
 }
