@@ -52,7 +52,11 @@ install_client() {
         module=$(go mod download -json github.com/eclipse/paho.mqtt.golang@v1.5.2 | jq --raw-output .Dir)
         # The tests in the other files need no broker.
         sed -n 's/^func \(Test[A-Za-z0-9_]*\).*/\1/p' "$module/fvt_client_test.go" | paste -s -d '|' >selection
-        go test -C "$module" -c -vet=off -o "$PWD/suite"
+        rm -rf source
+        cp -r --no-preserve=mode "$module" source
+        # This test publishes from another connection without waiting for its subscription.
+        sed -i '/Subscribe(.*ack-after-disconnect/s/$/.Wait()/' source/fvt_client_test.go
+        go test -C source -c -vet=off -o "$PWD/suite"
         ;;
     paho_python) unpack paho-mqtt 2.2.0 ;;
     # The source distribution of the current version has no tests.
