@@ -150,18 +150,15 @@ impl Sender {
 }
 
 impl Link {
-    /// Ends a consumer whose client has settled everything, before its session ends. The messages
-    /// that were on their way to it then do not count as failed deliveries.
-    pub(super) fn stop_if_settled(
-        &mut self,
-        client: &mut Client<Shared>,
-        cx: &mut StepContext<'_, '_>,
-    ) {
+    /// Ends a consumer before its session ends. Its unsettled deliveries count as failed, unlike
+    /// the messages that were still on their way to the client.
+    pub(super) fn abandon(&mut self, client: &mut Client<Shared>, cx: &mut StepContext<'_, '_>) {
         if let Some((state, sender)) = self.sender()
             && let Origin::Queue(consumer) = &sender.origin
-            && state.channel.consumers.unacked.len() == 0
         {
-            state.channel.remove_consumer(consumer.holder, client, cx);
+            state
+                .channel
+                .end_consumer(consumer.holder, true, client, cx);
         }
     }
 }

@@ -245,7 +245,7 @@ impl Handler for Amqp10Session {
     fn release(&mut self, cx: &mut StepContext<'_, '_>) {
         (self.setup, self.awaited) = (None, None);
         for link in self.links.iter_mut() {
-            link.stop_if_settled(&mut self.client, cx);
+            link.abandon(&mut self.client, cx);
         }
         for link in self.links.take_all() {
             link.release(&mut self.client, cx);
@@ -277,6 +277,10 @@ impl Handler for Amqp10Session {
 
     fn consumer_forbidden(&mut self, number: u32, error: Exception, cx: &mut StepContext<'_, '_>) {
         self.fail_link(self.link_of(number), &error.into(), cx);
+    }
+
+    fn permissions_changed(&mut self, cx: &mut StepContext<'_, '_>) {
+        self.recheck_exchange_sources(cx);
     }
 
     fn channel_count(&self) -> u32 {

@@ -211,7 +211,7 @@ impl Amqp10Session {
             .links()
             .filter_map(|number| self.links.remove(number))
         {
-            link.stop_if_settled(&mut self.client, cx);
+            link.abandon(&mut self.client, cx);
             link.release(&mut self.client, cx);
         }
         session.drop_remainder(&mut self.client);

@@ -92,6 +92,18 @@ impl Channel {
         client: &mut Client<P>,
         cx: &mut StepContext<'_, '_>,
     ) {
+        self.end_consumer(number, false, client, cx);
+    }
+
+    /// Like [`Self::remove_consumer`]. With `failed`, the unsettled deliveries of a consumer with
+    /// link credit count as failed.
+    pub(crate) fn end_consumer<P>(
+        &mut self,
+        number: u32,
+        failed: bool,
+        client: &mut Client<P>,
+        cx: &mut StepContext<'_, '_>,
+    ) {
         client.count_undelivered_to(number);
         client.count_lost_held(&self.consumers, Some(number));
         let endpoint = &mut client.endpoint;
@@ -100,7 +112,11 @@ impl Channel {
             return;
         };
         endpoint.settles.flush(cx.work);
-        endpoint.requeue_held(&holding, cx.work);
+        if holding.has_link_credit && holding.stream.is_none() {
+            endpoint.requeue_link(&holding, &mut self.consumers.unacked, failed, cx.work);
+        } else {
+            endpoint.requeue_held(&holding, cx.work);
+        }
         endpoint.gone(holding.shard, holding.queue, number, cx.work);
         if !holding.detached {
             client.announce_consumer("consumer.deleted", &holding, cx);

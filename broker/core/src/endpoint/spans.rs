@@ -66,7 +66,7 @@ impl From<Verdict> for Outcome {
     fn from(verdict: Verdict) -> Self {
         match verdict {
             Verdict::Ack => Self::Acknowledged,
-            Verdict::Requeue { .. } => Self::Requeued,
+            Verdict::Requeue { .. } | Verdict::Unsent => Self::Requeued,
             Verdict::Reject => Self::Rejected,
         }
     }

@@ -117,7 +117,10 @@ impl Handler for Session {
     fn renewed(&mut self, result: Result<(), Exception>, cx: &mut StepContext<'_, '_>) {
         match result {
             Ok(()) => ConnectionUpdateSecretOk.encode_frame(0, self.conn.out()),
-            Err(error) => self.fail_on(0, &Fault::from(error).of((10, 70)), cx),
+            Err(error) => {
+                self.conn.endpoint.requeue_all(cx.work);
+                self.fail_on(0, &Fault::from(error).of((10, 70)), cx);
+            }
         }
     }
 

@@ -205,7 +205,7 @@ impl QueueClient {
                 self.holders.remove(&key);
             }
         }
-        if !matches!(settle.verdict, Verdict::Requeue { .. }) {
+        if !matches!(settle.verdict, Verdict::Requeue { .. } | Verdict::Unsent) {
             self.in_flight.push_back((seq, *settle));
         }
     }

@@ -87,6 +87,9 @@ pub enum Verdict {
     Ack,
     /// The messages are redelivered. `failed` counts a failed delivery, as after `basic.reject`.
     Requeue { failed: bool },
+    /// The client never got the messages, so they are requeued without a retry delay, and no
+    /// delivery is counted. It needs cluster version 4.
+    Unsent,
     /// The messages are dropped or dead-lettered.
     Reject,
 }

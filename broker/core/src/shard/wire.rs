@@ -261,6 +261,7 @@ fn put_settle(settle: &Settle, out: &mut impl BufMut) {
         Verdict::Reject => 1,
         Verdict::Requeue { failed: false } => 2,
         Verdict::Requeue { failed: true } => 3,
+        Verdict::Unsent => 4,
     });
 }
 
@@ -509,6 +510,7 @@ fn settle(reader: &mut Reader<'_>) -> Result<Settle, Malformed> {
             1 => Verdict::Reject,
             2 => Verdict::Requeue { failed: false },
             3 => Verdict::Requeue { failed: true },
+            4 => Verdict::Unsent,
             _ => return Err(reader.malformed("unknown verdict")),
         },
     })

@@ -215,3 +215,62 @@ fn interrupted_message_counts_as_discarded_only_if_it_was_settled() {
         }
     }
 }
+
+#[test]
+fn unsent_messages_get_no_retry_delay_and_no_failed_delivery() {
+    let endings: [fn(&mut Rig) -> Vec<String>; 4] = [
+        |rig| rig.allow(1, 1, false),
+        |rig| rig.detach(1),
+        |rig| rig.send(&End { error: None }, &[]),
+        |rig| rig.send(&Close::default(), &[]),
+    ];
+    let arguments = [
+        ("x-queue-type", "quorum"),
+        ("x-delivery-limit", "0"),
+        ("x-delayed-retry-type", "all"),
+        ("x-delayed-retry-min", "1000"),
+    ];
+    for (at, end) in endings.into_iter().enumerate() {
+        let mut rig = Rig::with(|it| it.window = 2);
+        assert_eq!(rig.request("PUT /queues/new", &arguments), ["201"]);
+        rig.fill("/queues/new", "abc");
+        assert_eq!(rig.allow(1, 3, false), ["a"]);
+        end(&mut rig);
+        rig.window = 9;
+        rig.connect("guest", None);
+        rig.receiver(1, "/queues/new");
+        assert_eq!(rig.allow(1, 9, false), ["b", "c"], "ending {at}");
+        assert_eq!(rig.last().annotations.get("x-acquired-count"), None);
+    }
+}
+
+#[test]
+fn empty_filter_value_counts_as_unfiltered() {
+    for (matches_unfiltered, expected) in [(false, &["=a"][..]), (true, &["=a", "="])] {
+        let mut rig = Rig::new();
+        rig.request("PUT /queues/new", &[("x-queue-type", "stream")]);
+        let filters = Writer::collect(|it| {
+            it.map(|map| {
+                let name = "rabbitmq:stream-filter";
+                map.symbol(name).described_by_name(name).string("a");
+                let name = "rabbitmq:stream-match-unfiltered";
+                map.symbol(name)
+                    .described_by_name(name)
+                    .bool(matches_unfiltered);
+            });
+        });
+        let mut attach = receiver(1, "/queues/new");
+        attach.source.as_mut().unwrap().filter = Map::parse(&filters);
+        rig.send(&attach, &[]);
+        rig.sender(0, "/queues/new");
+        for value in ["a", "b", ""] {
+            let message = Writer::collect(|it| {
+                it.described(descriptor::MESSAGE_ANNOTATIONS)
+                    .map(|map| _ = map.symbol("x-stream-filter-value").string(value))
+                    .raw(&data(format!("={value}").as_bytes()));
+            });
+            rig.transfer(0, &message);
+        }
+        assert_eq!(rig.allow(1, 9, false), expected);
+    }
+}

@@ -178,3 +178,39 @@ fn channel_limit_of_an_internal_user_does_not_apply_to_a_token() {
         assert_eq!(rig.connect("guest", None), ["sasl 0", "open", last]);
     }
 }
+
+#[test]
+fn refused_renewal_counts_no_failed_delivery() {
+    let mut rig = with_token("configure:*/* read:*/* write:*/*");
+    let arguments = [("x-queue-type", "quorum"), ("x-delivery-limit", "0")];
+    assert_eq!(rig.request("PUT /queues/new", &arguments), ["201"]);
+    rig.fill("/queues/new", "a");
+    assert_eq!(rig.allow(1, 9, false), ["a"]);
+    assert_eq!(renew(&mut rig, Err(LoginError::Refused)), ["401", CLOSED]);
+    // A close by the client counts, so the third consumer gets nothing.
+    for expected in [&["a"][..], &NOTHING[..]] {
+        rig.connect("guest", None);
+        rig.receiver(1, "/queues/new");
+        assert_eq!(rig.allow(1, 9, false), expected);
+        rig.send(&Close::default(), &[]);
+    }
+}
+
+#[test]
+fn renewal_detaches_sources_whose_exchange_or_topic_is_forbidden() {
+    for (source, expected) in [
+        ("/topic/open", &["204"][..]),
+        ("/exchange/amq.direct/any", &["204"][..]),
+        ("/topic/secret", &["204", FORBIDDEN][..]),
+        ("/exchange/amq.fanout/any", &["204", FORBIDDEN][..]),
+    ] {
+        let mut rig = with_token("configure:*/* read:*/*/* write:*/*");
+        assert_eq!(rig.receiver(1, source), ["attach"]);
+        let scopes = "read:*/amq.gen* read:*/amq.topic/open read:*/amq.direct";
+        assert_eq!(
+            renew(&mut rig, Ok(token("guest", scopes))),
+            expected,
+            "{source}"
+        );
+    }
+}

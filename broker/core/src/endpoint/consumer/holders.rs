@@ -29,7 +29,7 @@ pub(crate) struct HolderState {
     /// until the session has written it, so that a cancel or a disconnect does not lose it.
     pub(crate) acks_on_write: bool,
     /// The protocol grants the credit itself.
-    pub(super) has_link_credit: bool,
+    pub(crate) has_link_credit: bool,
     pub(crate) exclusive: bool,
     /// The holder is a consumer whose cancellation has not started.
     pub(super) is_active: bool,

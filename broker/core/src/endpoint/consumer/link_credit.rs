@@ -100,12 +100,7 @@ impl Consumers {
             .flat_map(|it| it.1)
         {
             holding.written_bytes += message.message.len() as u64;
-            let requeue = single(
-                holding.queue,
-                holder,
-                message.id,
-                Verdict::Requeue { failed: false },
-            );
+            let requeue = single(holding.queue, holder, message.id, Verdict::Unsent);
             endpoint.settles.add(holding.shard, requeue, work);
             count += 1;
         }

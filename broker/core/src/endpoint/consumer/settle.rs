@@ -4,7 +4,7 @@ use bytes::Bytes;
 use warren_protocol::ReplyCode;
 
 use super::holders::HolderState;
-use super::unacked::Unacked;
+use super::unacked::{Unacked, UnackedTable};
 use crate::dispatch::settle::single;
 use crate::dispatch::work::Work;
 use crate::endpoint::Endpoint;
@@ -124,22 +124,47 @@ impl Endpoint {
 
     /// Stops deliveries to a holder and requeues its messages without counting a failed delivery.
     pub(crate) fn requeue_held(&self, holding: &HolderState, work: &mut Work) {
-        let queue = holding.queue;
-        let holder = self.holder(holding.number);
+        self.stop_deliveries(holding, work);
+        self.settle_rest(holding, Verdict::Requeue { failed: false }, work);
+    }
+
+    /// Like [`Self::requeue_held`], for the only consumer of a link. Only the messages in `sent`
+    /// count as deliveries, which have failed if `failed` is set.
+    pub(crate) fn requeue_link(
+        &mut self,
+        holding: &HolderState,
+        sent: &mut UnackedTable,
+        failed: bool,
+        work: &mut Work,
+    ) {
+        self.stop_deliveries(holding, work);
+        let (holder, verdict) = (self.holder(holding.number), Verdict::Requeue { failed });
+        sent.take_through(0, |entry| {
+            let settle = single(holding.queue, holder, entry.message, verdict);
+            self.settles.add(holding.shard, settle, work);
+        });
+        self.settles.flush(work);
+        self.settle_rest(holding, Verdict::Unsent, work);
+    }
+
+    fn stop_deliveries(&self, holding: &HolderState, work: &mut Work) {
         let detach = Input::Detach {
-            queue,
-            holder,
+            queue: holding.queue,
+            holder: self.holder(holding.number),
             token: Token(0),
         };
-        let requeue_held = Settle {
-            queue,
-            holder,
+        work.request(holding.shard, detach);
+    }
+
+    fn settle_rest(&self, holding: &HolderState, verdict: Verdict, work: &mut Work) {
+        let rest = Settle {
+            queue: holding.queue,
+            holder: self.holder(holding.number),
             first: MessageId(0),
             last: MessageId(u64::MAX),
-            verdict: Verdict::Requeue { failed: false },
+            verdict,
         };
-        work.request(holding.shard, detach);
-        work.request(holding.shard, Input::Settle(requeue_held));
+        work.request(holding.shard, Input::Settle(rest));
     }
 }
 

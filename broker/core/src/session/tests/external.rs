@@ -264,3 +264,18 @@ fn server_named_queue_gets_the_name_that_the_backend_allowed() {
         &[str::from_utf8(name).expect("is text")],
     );
 }
+
+#[test]
+fn refused_renewal_counts_no_failed_delivery() {
+    let limited = FieldTable::new()
+        .with("x-queue-type", "quorum")
+        .with("x-delivery-limit", 0);
+    let (mut world, publisher) = super::dead_letters::world(&[("q", limited)]);
+    world.publish(publisher, 1, "q", "x");
+    for _ in 0..2 {
+        let client = connect(&mut world, token("ann", "read:*/*"));
+        world.send(client, 1, basic_get("q", false));
+        assert!(world.said(client).concat().contains("get-ok"));
+        renew(&mut world, client, Err(LoginError::Refused));
+    }
+}

@@ -35,7 +35,9 @@ impl Delivery {
             Verdict::Reject if queue.has_dead_letter_exchange() => self.mark_dead(slot, ids),
             Verdict::Ack | Verdict::Reject if serve.logged => self.mark_settled(slot, ids),
             Verdict::Ack | Verdict::Reject => self.remove(queue, slot, ids, bodies),
-            Verdict::Requeue { failed } => self.requeue(queue, slot, ids, failed, serve, bodies),
+            Verdict::Requeue { .. } | Verdict::Unsent => {
+                self.requeue(queue, slot, ids, settle.verdict, serve, bodies)
+            }
         };
         if matches!(settle.verdict, Verdict::Reject) {
             self.count_dead(DeathReason::Rejected, u64::from(count));
@@ -64,7 +66,8 @@ impl Delivery {
         let stopped = self.holders.stop(slot);
         self.gets.retain(|get| get.slot != slot);
         let count = if self.holders.state(slot).is_some_and(|state| state.held > 0) {
-            self.requeue(queue, slot, 0..=u64::MAX, failed, serve, bodies)
+            let verdict = Verdict::Requeue { failed };
+            self.requeue(queue, slot, 0..=u64::MAX, verdict, serve, bodies)
         } else {
             0
         };
@@ -202,16 +205,18 @@ impl Delivery {
         queue: &mut Queue,
         slot: u32,
         ids: std::ops::RangeInclusive<u64>,
-        failed: bool,
+        verdict: Verdict,
         serve: ServeContext,
         bodies: &mut dyn Bodies,
     ) -> u32 {
-        let failed = failed || broken!("every_requeue_counts_as_failure");
+        let was_sent = verdict != Verdict::Unsent;
+        let failed = matches!(verdict, Verdict::Requeue { failed: true })
+            || broken!("every_requeue_counts_as_failure");
         let mut count = 0;
         let mut span = (u64::MAX, 0);
         let options = queue.options.as_ref();
         let limit = options.and_then(|it| it.delivery_limit);
-        let retry = options.and_then(|it| it.delayed_retry);
+        let retry = options.and_then(|it| it.delayed_retry).filter(|_| was_sent);
         let counted_from = queue.counted_from();
         let mut over_limit = Vec::new();
         // In a classic queue, a requeued message returns to its position among the priorities.
@@ -230,7 +235,7 @@ impl Delivery {
             let failures = entry.delivery_count.saturating_add(u16::from(failed));
             let exceeds_limit = limit.is_some_and(|limit| u32::from(failures) > limit);
             let is_over_limit = failed && exceeds_limit && id >= counted_from;
-            if is_quorum {
+            if is_quorum && was_sent {
                 requeued.count(id, entry.delivery_count);
             }
             let retry = retry.filter(|_| !is_over_limit);

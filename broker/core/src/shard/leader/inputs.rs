@@ -215,7 +215,7 @@ impl Shard {
                     // deduplication value.
                     delivery.propose(&slot.queue, context);
                 }
-                if let Verdict::Requeue { .. } = settle.verdict {
+                if let Verdict::Requeue { .. } | Verdict::Unsent = settle.verdict {
                     self.leader.timers.check_length(slot);
                 }
             }

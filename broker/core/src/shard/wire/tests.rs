@@ -86,6 +86,7 @@ fn inputs() -> Vec<Input> {
         settle(Verdict::Reject),
         settle(Verdict::Requeue { failed: false }),
         settle(Verdict::Requeue { failed: true }),
+        settle(Verdict::Unsent),
     ]
 }
 
