@@ -113,3 +113,34 @@ def test_certificate_must_have_the_configured_server_name(name: str, status: int
         warren(tmp_path, f"{BASE}{QUERIES}{MODES['tls']}{tls}auth_ldap.port = {port}") as broker,
     ):
         assert http(broker, "GET /api/whoami", basic("ann", "hunter2")).status == status
+
+
+def test_user_with_more_groups_than_a_search_returns_causes_no_outage(tmp_path: Path) -> None:
+    entries = "\n".join([ENTRIES, *(group(f"project-{it}", "bob") for it in range(501))])
+    with (
+        slapd(tmp_path, entries) as (port, _, _server),
+        warren(tmp_path, f"{BASE}{QUERIES}{PATTERN}auth_ldap.port = {port}") as broker,
+    ):
+        explained = broker.command("auth", "explain", "--login=bob", stdin="hunter2")
+        assert "more results than a search may return" in explained.stdout
+        assert allows(broker, "bob", "hunter2", "open /") and not is_reported_down(broker, "ldap")
+
+
+@pytest.mark.parametrize(
+    ("settings", "cause", "is_down"),
+    [
+        ("", "not a valid DN", False),
+        (SERVICE + LOOKUP.replace("= cn", "= sn"), "below 'o=test' for sn=ann", False),
+        (SERVICE + LOOKUP.replace("o=test", "o=typo"), "dn_lookup_base 'o=typo'", True),
+        (MODES["tls"], "636", True),
+    ],
+    ids=["pattern", "attribute", "base", "port"],
+)
+def test_wrong_setting_is_explained(settings: str, cause: str, is_down: bool, tmp_path: Path) -> None:
+    with (
+        slapd(tmp_path, ENTRIES) as (port, _, _server),
+        warren(tmp_path, f"{BASE}{QUERIES}{settings}auth_ldap.port = {port}") as broker,
+    ):
+        eventually(lambda: (cause in broker.command("problem", "list").stdout) == is_down)
+        assert cause in broker.command("auth", "explain", "--login=ann", stdin="hunter2").stdout
+        assert "does not list oauth2" in broker.command("auth", "explain", stdin="a token").stdout

@@ -34,7 +34,7 @@ pub(super) enum Lookup {
     },
 }
 
-/// The result of a lookup, or `None` if the entry that it needs is missing or unreadable.
+/// The result of a lookup, or `None` if it is too large, or its entry is missing or unreadable.
 pub(super) type Fact = Option<Arc<[String]>>;
 
 pub(super) struct Evaluation<'a> {
@@ -179,8 +179,14 @@ impl Evaluation<'_> {
     }
 
     fn existing(&mut self, dn: &str, lookup: Lookup) -> Result<Arc<[String]>, Stop> {
+        let cause = match lookup {
+            Lookup::Entry { .. } | Lookup::Membership { .. } => "does not exist or is not readable",
+            Lookup::Groups { .. } | Lookup::Attribute { .. } => {
+                "does not exist, is not readable, or has more results than a search may return"
+            }
+        };
         self.fact(lookup)?
-            .ok_or_else(|| self.undefined(|| format!("'{dn}' does not exist or is not readable")))
+            .ok_or_else(|| self.undefined(|| format!("'{dn}' {cause}")))
     }
 
     fn undefined(&mut self, cause: impl FnOnce() -> String) -> Stop {

@@ -17,7 +17,7 @@ use warren_config::auth::ldap::{Account, Ldap};
 
 use self::evaluate::Fact;
 use self::permissions::Permissions;
-use self::pool::{Pool, Reply, Search};
+use self::pool::{Pool, Reply, Search, refusal};
 use self::variables::Variables;
 use crate::cache::Cache;
 use crate::outcome::{Failure, Trace, check_name};
@@ -74,6 +74,7 @@ impl Directory {
                 ));
             }
         };
+        trace.note(|| self.describe_lookup(name));
         let key = self
             .logins
             .key(&[name.as_bytes(), password.unwrap_or_default().as_bytes()]);
@@ -104,6 +105,24 @@ impl Directory {
             tags,
             ..ExternalUser::new("ldap", name, Authority::Remote(Arc::new(permissions)))
         })
+    }
+
+    fn describe_lookup(&self, name: &str) -> String {
+        let (config, user) = (&self.config, of_user(name));
+        match config
+            .lookup_attribute
+            .as_ref()
+            .zip(config.lookup_base.as_ref())
+        {
+            Some((attribute, base)) => {
+                let value = user.text(&config.user_dn_pattern).unwrap_or_default();
+                format!("searching below '{base}' for {attribute}={value}")
+            }
+            None => format!(
+                "the user's bind name is '{}'",
+                self.bind_name(name).unwrap_or_default()
+            ),
+        }
     }
 
     fn bind_name(&self, name: &str) -> Option<String> {
@@ -181,7 +200,7 @@ impl Directory {
         )
     }
 
-    /// A refused bind of a service account is a failure of the backend, and not of the user.
+    /// A service account's refused bind or missing base is a failure of the backend, not the user.
     async fn search_as_service(
         &self,
         account: &Account,
@@ -189,6 +208,10 @@ impl Directory {
     ) -> Result<Reply, String> {
         match self.pool.run(account, Some(search)).await? {
             Reply::Refused(code) => Err(service_refused(account, code)),
+            Reply::Missing if self.config.lookup_attribute.is_some() => Err(format!(
+                "dn_lookup_base '{}' does not exist or is not readable",
+                search.base
+            )),
             reply => Ok(reply),
         }
     }
@@ -204,7 +227,8 @@ impl Directory {
         }
     }
 
-    /// Binds with each service account. Without one, any response to an anonymous bind suffices.
+    /// Binds with each service account, and reads the base of the search for users. Without such an
+    /// account, any response to an anonymous bind suffices.
     async fn probe(&self) -> Result<(), String> {
         let accounts = Vec::from_iter(
             self.config
@@ -220,14 +244,23 @@ impl Directory {
                 return Err(service_refused(account, code));
             }
         }
+        let config = &self.config;
+        if let (Some(account), Some(_), Some(base)) = (
+            &config.lookup_account,
+            &config.lookup_attribute,
+            &config.lookup_base,
+        ) {
+            self.search_as_service(account, &entry(base)).await?;
+        }
         Ok(())
     }
 }
 
 fn service_refused(account: &Account, code: u32) -> String {
     format!(
-        "the bind of the service account '{}' was refused with result code {code}",
-        account.dn
+        "the bind of the service account '{}' was refused: {}",
+        account.dn,
+        refusal(code)
     )
 }
 
@@ -251,10 +284,9 @@ fn entry(dn: &str) -> Search<'_> {
 
 fn only(reply: Reply) -> Located {
     match reply {
-        Reply::Refused(code) => Err(format!(
-            "the user's bind was refused with result code {code}"
-        )),
+        Reply::Refused(code) => Err(format!("the user's bind was refused: {}", refusal(code))),
         Reply::Missing => Err("the user's entry or dn_lookup_base does not exist".to_owned()),
+        Reply::TooLarge => Err("the search for the user found too many entries".to_owned()),
         Reply::Found(mut all) if all.len() == 1 => Ok(all.remove(0)),
         Reply::Found(all) => Err(format!(
             "the search for the user found {} entries",

@@ -172,7 +172,7 @@ impl Permissions {
                 Err(service_refused(&self.account, code))
             }
             // A user that has been disabled, or has a new password, loses its permissions.
-            Reply::Refused(_) => Ok(None),
+            Reply::Refused(_) | Reply::TooLarge => Ok(None),
             Reply::Missing => Ok(if_missing),
         }
     }
@@ -211,7 +211,7 @@ impl Permissions {
             };
             members.extend(found.into_iter().filter(|it| groups.insert(it.clone())));
             if groups.len() > ENTRIES_MAX {
-                return Err(format!("a user is in more than {ENTRIES_MAX} groups"));
+                return Ok(None);
             }
         }
         Ok(Some(groups.into_iter().collect()))

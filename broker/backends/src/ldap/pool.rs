@@ -22,6 +22,7 @@ pub(super) const ENTRIES_MAX: usize = 4096;
 
 // The result codes of RFC 4511.
 const SUCCESS: u32 = 0;
+const SIZE_LIMIT_EXCEEDED: u32 = 4;
 const CONSTRAINT_VIOLATION: u32 = 19;
 const NO_SUCH_OBJECT: u32 = 32;
 const INVALID_DN: u32 = 34;
@@ -64,6 +65,8 @@ pub(super) enum Reply {
     Refused(u32),
     /// The base of the search does not exist.
     Missing,
+    /// The result exceeds the server's limit or [`ENTRIES_MAX`]. Other users are not affected.
+    TooLarge,
     Found(Vec<String>),
 }
 
@@ -133,7 +136,11 @@ impl Pool {
             settings = settings.set_config(Arc::clone(tls));
         }
         let connected = Box::pin(LdapConnAsync::with_settings(settings, url)).await;
-        let (driver, ldap) = connected.map_err(|it| it.to_string())?;
+        let (driver, ldap) = connected.map_err(|it| match (&self.tls, self.uses_starttls) {
+            (None, _) => it.to_string(),
+            (_, true) => format!("StartTLS failed: {it}"),
+            (_, false) => format!("LDAPS, whose usual port is 636, failed: {it}"),
+        })?;
         Ok(Connection {
             ldap,
             driver: tokio::spawn(driver.drive()).abort_handle(),
@@ -165,7 +172,10 @@ impl Pool {
             ) => Reply::Refused(bound.rc),
             _ => return Err(failed("bind", &bound)),
         };
-        lock(&self.idle).push((connection, Instant::now()));
+        // The server may still be sending the rest of a large result.
+        if !matches!(reply, Reply::TooLarge) {
+            lock(&self.idle).push((connection, Instant::now()));
+        }
         Ok(reply)
     }
 
@@ -182,6 +192,18 @@ async fn guarded(
     let result = timeout(limit, AssertUnwindSafe(request).catch_unwind()).await;
     let result = result.map_err(|_| format!("no response within {} ms", limit.as_millis()))?;
     result.map_err(|_| "the server's response is malformed")?
+}
+
+/// Describes the result code of a refused bind.
+pub(super) fn refusal(code: u32) -> String {
+    let meaning = match code {
+        INVALID_CREDENTIALS => "wrong password or unknown DN",
+        INVALID_DN => "the name is not a valid DN",
+        NO_SUCH_OBJECT => "unknown DN",
+        INAPPROPRIATE_AUTHENTICATION => "the account cannot bind with a password",
+        _ => "the server's policy forbids it, as for a locked account",
+    };
+    format!("{meaning} (result code {code})")
 }
 
 fn failed(operation: &str, result: &LdapResult) -> String {
@@ -206,12 +228,13 @@ impl Search<'_> {
                 None => found.push(entry.dn),
             }
             if found.len() > ENTRIES_MAX {
-                return Err(format!("a search has more than {ENTRIES_MAX} results"));
+                return Ok(Reply::TooLarge);
             }
         }
         let result = stream.finish().await;
         match result.rc {
             SUCCESS => Ok(Reply::Found(found)),
+            SIZE_LIMIT_EXCEEDED => Ok(Reply::TooLarge),
             NO_SUCH_OBJECT | INVALID_DN => Ok(Reply::Missing),
             _ => Err(failed("search", &result)),
         }
