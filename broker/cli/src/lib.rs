@@ -122,7 +122,7 @@ enum Command {
     Health(health::Arguments),
     /// Check the cluster and its hosts against the production checklist. Exits with 3 on errors.
     Doctor(doctor::Arguments),
-    /// Run a load test against any AMQP 0-9-1, MQTT or STOMP broker.
+    /// Run a load test against any AMQP 0-9-1, AMQP 1.0, MQTT or STOMP broker.
     Perf(warren_perf::Arguments),
     /// Print a shell completion script.
     Completions(help::Completions),

@@ -31,7 +31,7 @@ DIFFERENCES: dict[str, str] = {
     r"filter .*'string': \[1\].*": "Warren refuses a filter that can match nothing.",
     r"filter .*'subject'\): None.*": "RabbitMQ allows null only for application properties.",
 }
-# Warren refuses the link for an invalid expression. RabbitMQ ignores the expression.
+# Warren refuses the link for an invalid expression or a JMS selector. RabbitMQ ignores both.
 REFUSED = {"link": "refused"}
 IGNORED = {"applied": "rabbitmq:stream-offset-spec", "offsets": "0 1 2"}
 
@@ -203,7 +203,7 @@ def compare() -> list[str]:
     errors, unused = [], set(DIFFERENCES)
     for case, found in results():
         expected = recorded.pop(case)
-        if (found, expected) == (REFUSED, IGNORED) and "'amqp:" in case:
+        if (found, expected) == (REFUSED, IGNORED) and ("'amqp:" in case or "selector-filter" in case):
             continue
         for field in sorted(it for it in found | expected if found.get(it) != expected.get(it)):
             reasons = {it for it in DIFFERENCES if re.fullmatch(it, f"{case}: {field}")}
