@@ -72,6 +72,17 @@ def test_explain_names_the_claim_and_the_scope(broker: Broker) -> None:
     assert refused.returncode == 1 and "the claim 'aud' is \"other\"" in refused.stdout
 
 
+def test_explain_names_common_mistakes(broker: Broker) -> None:
+    for flag, secret, cause in (
+        ("--api", token("mq.read:*/*"), "needs the tag management"),
+        ("--login=ann", f"Bearer {token()}", "not a bare JSON Web Token"),
+        ("--vhost=/", token("openid"), "additional_scopes_key"),
+        ("--vhost=/", token("mq.read://q"), "%2F"),
+    ):
+        refused = broker.command("auth", "explain", flag, stdin=secret)
+        assert refused.returncode == 1 and cause in refused.stdout, refused.stdout
+
+
 def test_replaced_key_file_applies_without_a_restart(broker: Broker) -> None:
     (broker.directory / "rsa.pem").write_bytes(pem("other"))
     eventually(lambda: allows(broker, "", token(key="other", kid="rsa"), "open /"))

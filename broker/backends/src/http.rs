@@ -1,8 +1,9 @@
 //! The HTTP backend, with RabbitMQ's requests and responses (decision 0142).
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use warren_broker_core::auth::external::{
@@ -15,7 +16,7 @@ use crate::Attempt;
 use crate::cache::{Cache, Cached, Key};
 use crate::form::Form;
 use crate::outcome::{Failure, check_name};
-use crate::provider::{Provider, TlsLoader};
+use crate::provider::{Provider, TlsLoader, lock};
 
 const REQUESTS_MAX: usize = 64;
 /// The limit leaves room for an error page, whose status is then reported.
@@ -33,6 +34,8 @@ pub(crate) struct Service {
     caches_refusals: bool,
     client: Client,
     cache: Cache<Verdict>,
+    /// The last error of each of the four URLs, or `None` once it has allowed or denied a request.
+    setup_errors: Mutex<BTreeMap<&'static str, Option<String>>>,
 }
 
 /// Asks the service for the permissions of one user.
@@ -57,6 +60,7 @@ impl Service {
             )
             .with_response_limit(RESPONSE_BYTES_MAX),
             cache: Cache::new(auth.cache_ttl, auth.cache_entries_max),
+            setup_errors: Mutex::default(),
             config,
         }))
     }
@@ -79,7 +83,7 @@ impl Service {
         let uses_get = config.uses_get && (password.is_none() || config.allows_password_in_url);
         let verdict = self
             .ask(
-                config.user_url.as_deref().unwrap_or_default(),
+                ("user_path", config.user_url.as_deref().unwrap_or_default()),
                 &form,
                 uses_get,
             )
@@ -106,7 +110,12 @@ impl Service {
         self.cache.key(&[url.as_bytes(), form.as_bytes()])
     }
 
-    async fn ask(&self, url: &str, form: &Form, uses_get: bool) -> Result<Cached<Verdict>, String> {
+    async fn ask(
+        &self,
+        (key, url): (&'static str, &str),
+        form: &Form,
+        uses_get: bool,
+    ) -> Result<Cached<Verdict>, String> {
         let build = || {
             if uses_get {
                 form.get(url)
@@ -120,12 +129,22 @@ impl Service {
                 Err(Error::Interrupted { .. }) => self.client.send(build()?).await,
                 response => response,
             };
-            verdict(&response.map_err(|it| it.to_string())?)
+            self.read(key, &response.map_err(|it| it.to_string())?)
         });
         let is_kept = |it: &Verdict| it.is_some() || self.caches_refusals;
         self.cache
             .fetch(self.key(url, form), request, is_kept)
             .await
+    }
+
+    fn read(&self, key: &'static str, response: &Response<Bytes>) -> Result<Verdict, String> {
+        let result = verdict(response).map_err(|it| format!("{it} (auth_http.{key})"));
+        let is_temporary = matches!(response.status().as_u16(), 408 | 429 | 502..=504);
+        let mut errors = lock(&self.setup_errors);
+        if !is_temporary && errors.get(key).is_none_or(Option::is_some) {
+            errors.insert(key, result.as_ref().err().cloned());
+        }
+        result
     }
 
     pub(crate) async fn maintain(&self) {
@@ -141,7 +160,8 @@ impl Service {
     }
 
     /// Any response shows that the service runs, except for the errors of a proxy in front of it.
-    async fn probe(&self, url: &str) -> Result<(), String> {
+    /// It does not show that a URL is right, so a URL that has never worked stays reported.
+    pub(crate) async fn probe(&self, url: &str) -> Result<(), String> {
         let request = Request::options(url)
             .body(Bytes::new())
             .map_err(|it| it.to_string())?;
@@ -152,7 +172,10 @@ impl Service {
             .map_err(|it| it.to_string())?;
         match response.status().as_u16() {
             502..=504 => verdict(&response).map(drop),
-            _ => Ok(()),
+            _ => lock(&self.setup_errors)
+                .values()
+                .find_map(Clone::clone)
+                .map_or(Ok(()), Err),
         }
     }
 }
@@ -259,7 +282,7 @@ impl Authorizer for Permissions {
             };
             let verdict = match self
                 .service
-                .ask(url, &form, self.service.config.uses_get)
+                .ask((key, url), &form, self.service.config.uses_get)
                 .await
             {
                 // Permissions outlast an outage, but many services respond like this for a user

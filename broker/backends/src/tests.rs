@@ -111,6 +111,8 @@ async fn invalid_token_is_refused_with_its_cause() {
             "signature",
         ),
         (with_header(2, json!({})), "no key '2'"),
+        (with_claims(json!({})) + "\n", "white space"),
+        (format!("Bearer {}", with_claims(json!({}))), "'Bearer'"),
         (with_claims(json!({"aud": ["mqx"]})), "'aud'"),
         (with_claims(json!({"iss": "them"})), "'iss'"),
         (with_claims(json!({"exp": 1000})), "expired"),
@@ -190,7 +192,7 @@ async fn keys_rotate_with_one_download_and_outlast_an_outage() {
     lock(&state).0 = 0;
     assert!(matches!(attempt(2).await, Err(Failure::Unavailable(_))));
     assert!(attempt(3).await.is_ok());
-    assert!(backends.problems()[0].contains("status 500"));
+    assert!(backends.problems()[0].contains("500 Internal Server Error from http://"));
 }
 
 #[tokio::test]
@@ -369,5 +371,25 @@ async fn rejected_request_denies_a_permission_and_is_reported() {
             .await;
         assert_eq!(decided.ok().map(|it| it.0.is_allowed), expected, "{status}");
         assert_eq!(backends.problems().len(), 1);
+    }
+}
+
+#[tokio::test]
+async fn probe_fails_while_a_url_has_only_returned_errors() {
+    let server = mock::Server::start(None, |request| {
+        let is_served = request.body().ends_with(b"=served");
+        mock::response(if is_served { 200 } else { 404 }, "deny")
+    });
+    let server = server.await.expect("listens");
+    let url = format!("http://{}/", server.address);
+    let backends = backends(&[("auth_backends", "http"), ("auth_http.user_path", &url)]);
+    let service = backends.http.as_ref().expect("is configured");
+    for (password, is_reported) in [("a", true), ("served", false), ("b", false)] {
+        log_in(&backends, "ann", password).await.expect_err("fails");
+        let probed = service.probe(&url).await;
+        assert_eq!(
+            probed.err().map(|it| it.contains("user_path")),
+            is_reported.then_some(true)
+        );
     }
 }

@@ -95,6 +95,11 @@ pub(crate) fn user_pattern(text: &str) -> Result<String, String> {
         USER_VARIABLES.contains(&name).then(String::new)
     })
     .map_err(unknown)?;
+    if !text.contains("${") {
+        return Err(
+            "expected ${username} in the pattern, or all users would share one entry".to_owned(),
+        );
+    }
     Ok(text.to_owned())
 }
 
@@ -208,4 +213,17 @@ fn expression(term: &Term) -> Result<Operand, String> {
         return Err(format!("'{text}' is not a valid regular expression"));
     }
     Ok(operand)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn user_pattern_without_a_variable_is_refused() {
+        for text in ["cn={username},o=a", "cn=%s,o=a", "cn=,o=a"] {
+            assert!(user_pattern(text).is_err(), "{text}");
+        }
+        assert!(user_pattern("${ad_user}@a").is_ok());
+    }
 }

@@ -67,6 +67,12 @@ pub(super) fn user(
         collector.add_claim(path)?;
     }
     collector.add_rich_requests()?;
+    if collector.scopes.is_empty() {
+        collector.trace.note(|| {
+            let names = Vec::from_iter(claims.keys());
+            format!("the token grants no permission; additional_scopes_key can select more of its claims {names:?}")
+        });
+    }
     let scopes = Authority::Scopes(collector.scopes.iter().map(String::as_str).collect());
     let (realm, name) = (
         format!("oauth2:{}", server.id),

@@ -209,7 +209,12 @@ impl Issuer {
         let response = self.client.send(Form::default().get(url)?).await;
         let response = response.map_err(|it| failed(&it.to_string()))?;
         if !response.status().is_success() {
-            return Err(failed(&format!("status {}", response.status())));
+            // The query may contain a secret.
+            let place = url.split_once('?').map_or(url, |it| it.0);
+            return Err(failed(&format!(
+                "status {} from {place:.300}",
+                response.status()
+            )));
         }
         serde_json::from_slice(response.body()).map_err(|_| failed("it is not JSON"))
     }

@@ -29,6 +29,11 @@ impl<'a> Token<'a> {
                 token.len()
             ));
         }
+        if token.iter().any(|it| matches!(*it, 0..=b' ' | b'"' | b'\'')) {
+            return Err(
+                "the token has white space or quotes; remove them, and any 'Bearer'".to_owned(),
+            );
+        }
         let parts = str::from_utf8(token)
             .ok()
             .and_then(|it| it.rsplit_once('.'));

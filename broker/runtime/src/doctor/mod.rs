@@ -121,8 +121,12 @@ fn add_health(health: &Health, findings: &mut Findings) {
             Kind::ReplicasLagging if is_restarting => checks::CATCHING_UP,
             kind if kind.is_cluster_fault() => checks::CLUSTER_HEALTH,
             Kind::QueueUnavailable => continue,
-            // The checklist has its own checks of backups and of nodes that do not report.
-            kind if kind.class() == Class::Backup || kind == Kind::StatisticsMissing => continue,
+            // The checklist has its own checks of providers, missing reports and backups.
+            kind if matches!(kind, Kind::AuthProviderDown | Kind::StatisticsMissing)
+                || kind.class() == Class::Backup =>
+            {
+                continue;
+            }
             Kind::DiskFilling => checks::DISK_SPACE,
             _ => checks::MESSAGE_FLOW,
         };

@@ -29,7 +29,7 @@ pub enum Area {
     /// Nodes, shards, replicas and their disks.
     Replication,
     Alarms,
-    /// Risks that do not affect clients yet.
+    /// Risks, and failures of other systems that the cluster uses.
     Upkeep,
     /// Queues, exchanges, consumers and links.
     Messaging,
@@ -150,6 +150,9 @@ kinds! {
         "Check the disk's load, or replace the disk.";
     MessagesLost "messages-lost" Messaging Attention Node "Messages were lost"
         "Read the node's log for the cause. Publishers that use confirms can publish again.";
+    AuthProviderDown "auth-provider-down" Upkeep Attention Node
+        "Authentication provider is unavailable"
+        "Check the provider, its address and its CA. `warren auth explain` tries a login.";
     DiskFilling "disk-filling" Upkeep Attention Node "Disk is filling up" FREE_SPACE;
     StatisticsMissing "statistics-missing" Upkeep Attention Node "Node reports no statistics"
         "Finish the rolling upgrade, or check the node's load and its log.";

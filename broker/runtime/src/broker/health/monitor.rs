@@ -259,6 +259,10 @@ impl Broker {
             hears: cluster.running().iter().map(|it| it.0).collect(),
             shut_down: cluster.shut_down_nodes().iter().map(|it| it.0).collect(),
             uptime_ms: self.gauges.uptime().as_millis() as u64,
+            auth_problems: self
+                .backends()
+                .map(warren_backends::Backends::problems)
+                .unwrap_or_default(),
             backups: lock(&self.backups.status).clone(),
             symptoms,
             symptoms_age_ms: collected.map_or(u64::MAX, |it| it.elapsed().as_millis() as u64),

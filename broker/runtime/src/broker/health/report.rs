@@ -24,6 +24,8 @@ pub(super) struct NodeReport {
     pub(super) shut_down: Vec<u64>,
     pub(super) uptime_ms: u64,
     pub(super) backups: Status,
+    /// One line per authentication provider that is not known to work.
+    pub(super) auth_problems: Vec<String>,
     pub(super) symptoms: Symptoms,
     /// The age of the statistics in which the symptoms were found.
     pub(super) symptoms_age_ms: u64,

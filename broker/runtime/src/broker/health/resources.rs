@@ -1,4 +1,4 @@
-//! Judges the memory, the disks and the backups of the nodes that respond.
+//! Judges the memory, the disks, the backups and the providers of the nodes that respond.
 
 use warren_cluster_core::ids::NodeId;
 use warren_cluster_core::placement::driver::{Report, replicas};
@@ -28,6 +28,10 @@ pub(super) fn assess(assessor: &mut Assessor<'_>) {
         let report = facts.nodes.get(&id);
         if let Some(report) = report {
             add_alarms(assessor, id, report.resources);
+            if !report.auth_problems.is_empty() {
+                let cause = format!("Logins may fail: {}.", report.auth_problems.join("; "));
+                assessor.add_of_node(Kind::AuthProviderDown, id, cause);
+            }
             if let Some(cause) = filling_disk(report) {
                 assessor.add_of_node(Kind::DiskFilling, id, cause);
             }

@@ -351,11 +351,17 @@ impl Broker {
             error = self.check_in_turn(&request.login, from).await.err();
         }
         let error = error.unwrap_or(LoginError::Refused);
-        if reason.is_empty() {
-            error.into()
-        } else {
-            Refusal { error, reason }
-        }
+        let chain = self.logins.chain(protocol);
+        let takes_tokens = chain.iter().any(|it| it.authn == Backend::OAuth2);
+        let reason = match request.kind {
+            _ if !reason.is_empty() => reason,
+            LoginKind::Token => "auth_backends does not list oauth2".to_owned(),
+            LoginKind::Password if takes_tokens => {
+                format!("{error}, and the password is not a bare JSON Web Token")
+            }
+            _ => error.to_string(),
+        };
+        Refusal { error, reason }
     }
 
     async fn check_entry(

@@ -8,7 +8,7 @@ use warren_backends::Trace;
 use warren_broker_core::auth::LoginRequest;
 use warren_broker_core::auth::access::{Access, AccessCache};
 use warren_broker_core::auth::external::{Authority, Question};
-use warren_broker_core::auth::identity::Identity;
+use warren_broker_core::auth::identity::{Identity, Privilege};
 use warren_broker_core::auth::need::Need;
 use warren_broker_core::auth::subject::Subject;
 use warren_broker_core::topology::Topology;
@@ -46,6 +46,15 @@ impl Broker {
         response
             .decisions
             .push(decision("login".to_owned(), entry.authn.name(), accepted));
+        if protocol.is_api() && !identity.may(Privilege::Management) {
+            let reason =
+                "the user needs the tag management, policymaker, monitoring or administrator";
+            let refused = (false, reason.to_owned());
+            response
+                .decisions
+                .push(decision("API".to_owned(), entry.authz.name(), refused));
+            return response;
+        }
         let topology = self.topology.load_full();
         for question in questions {
             let (is_allowed, reason) = decide(&topology, &identity, question).await;
@@ -100,7 +109,10 @@ async fn decide(topology: &Topology, identity: &Identity, question: &Question) -
                 false,
                 "no scope with a third part, for the routing key, matches".to_owned(),
             ),
-            (None, _) => (false, "no scope matches".to_owned()),
+            (None, _) => (
+                false,
+                "no scope matches (only * is a wildcard, and / in a name is %2F)".to_owned(),
+            ),
         },
         Some(Authority::Remote(authorizer)) => match authorizer.decide(question).await {
             Ok((decision, reason)) => (decision.is_allowed, reason),

@@ -460,3 +460,15 @@ fn redeliveries_to_a_crashing_consumer_are_a_loop_until_one_is_acknowledged() {
     });
     assert_eq!(found, [0, 0, 1, 0]);
 }
+
+#[test]
+fn failing_authentication_provider_is_a_problem_but_no_cluster_fault() {
+    let mut world = World::new();
+    world.node(2).auth_problems = vec!["ldap: no response".to_owned()];
+    let health = world.after(0);
+    let found = &health.findings[0];
+    assert_eq!(found.kind.name(), "auth-provider-down");
+    assert!(found.cause.contains("ldap: no response") && !found.kind.is_cluster_fault());
+    world.node(2).auth_problems.clear();
+    assert!(world.after(1).findings.is_empty());
+}
