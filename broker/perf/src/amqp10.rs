@@ -174,7 +174,7 @@ pub(super) async fn open_consumer(plan: &Plan, uri: &Uri, id: u32) -> Result<Con
                 _ = it
                     .symbol(OFFSET_FILTER)
                     .described_by_name(OFFSET_FILTER)
-                    .value(start)
+                    .value(start);
             });
         })
     });

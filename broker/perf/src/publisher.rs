@@ -293,7 +293,7 @@ impl Publisher {
             match &mut client {
                 None => batch.push(target as usize, &stamp),
                 Some(client) if client.can_send(target) => {
-                    batch.push_amqp10(client, target, &stamp)
+                    batch.push_amqp10(client, target, &stamp);
                 }
                 Some(_) => {
                     self.lacks_credit = true;

@@ -19,6 +19,7 @@ use bytes::Bytes;
 
 use crate::ids::{Incarnation, NodeId, Time};
 
+pub use crate::members::RowGap;
 pub use machine::Rows;
 
 /// The number of a write. The first write has version 1.

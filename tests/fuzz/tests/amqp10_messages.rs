@@ -53,7 +53,7 @@ fn message() -> BytesMut {
 
 fn compile(sql: &str) -> Result<Expression, String> {
     Expression::compile(&Writer::collect(|it| {
-        _ = it.map(|it| _ = it.ulong(Kind::Sql as u64).string(sql))
+        _ = it.map(|it| _ = it.ulong(Kind::Sql as u64).string(sql));
     }))
 }
 

@@ -141,12 +141,12 @@ const BANS: &[Ban] = &[
         name: None,
         words: &[Word::CrateBut(
             "warren_cluster_core",
-            &["ids", "inbox", "rows"],
+            &["broken", "ids", "inbox", "rows"],
         )],
         within: &["broker/core/src/node/"],
         except: &[],
         tests: Tests::Included,
-        why: "broker/core/src/node/ may use only ids, inbox and rows, the interface of a lane",
+        why: "broker/core/src/node/ may use only broken and a lane's interface: ids, inbox, rows",
     },
     Ban {
         name: None,
@@ -221,9 +221,11 @@ const BANS: &[Ban] = &[
             "broker/net/src/",
             "broker/http/src/serve.rs",
             "broker/cli/src/health.rs",
+            "broker/backends/src/ldap/pool.rs",
         ],
         tests: Tests::Exempt,
-        why: "sockets are in the net and perf crates, http/src/serve.rs and cli/src/health.rs only",
+        why: "sockets are only in the net and perf crates, the HTTP server, the health probe and \
+              the LDAP pool",
     },
     Ban {
         name: Some("sleep"),

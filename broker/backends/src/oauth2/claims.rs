@@ -70,7 +70,10 @@ pub(super) fn user(
     if collector.scopes.is_empty() {
         collector.trace.note(|| {
             let names = Vec::from_iter(claims.keys());
-            format!("the token grants no permission; additional_scopes_key can select more of its claims {names:?}")
+            format!(
+                "the token grants no permission; additional_scopes_key can select more of its \
+                 claims {names:?}"
+            )
         });
     }
     let scopes = Authority::Scopes(collector.scopes.iter().map(String::as_str).collect());

@@ -29,7 +29,10 @@ impl<'a> Token<'a> {
                 token.len()
             ));
         }
-        if token.iter().any(|it| matches!(*it, 0..=b' ' | b'"' | b'\'')) {
+        if token
+            .iter()
+            .any(|it| matches!(*it, 0..=b' ' | b'"' | b'\''))
+        {
             return Err(
                 "the token has white space or quotes; remove them, and any 'Bearer'".to_owned(),
             );

@@ -335,7 +335,7 @@ impl Amqp10Session {
         let (client, consumers) = (&mut self.client, &mut state.channel.consumers);
         match messages {
             Some(messages) => {
-                client.deliver(consumers, consumer.holder, messages, &mut encoder, cx)
+                client.deliver(consumers, consumer.holder, messages, &mut encoder, cx);
             }
             None => client.deliver_held(consumers, &mut encoder, cx),
         }

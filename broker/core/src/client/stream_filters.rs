@@ -56,7 +56,7 @@ fn encode(entries: &[(Value<'_>, Value<'_>)]) -> BytesMut {
         writer.map(|map| {
             entries
                 .iter()
-                .for_each(|it| _ = map.value(it.0).value(it.1))
+                .for_each(|it| _ = map.value(it.0).value(it.1));
         });
     })
 }
@@ -78,7 +78,7 @@ impl<'a> Filters<'a> {
                 self.values = values(value).ok_or_else(|| invalid(&expected))?;
             }
             ("rabbitmq:stream-match-unfiltered", Value::Bool(flag)) => {
-                self.matches_unfiltered = flag
+                self.matches_unfiltered = flag;
             }
             ("rabbitmq:stream-match-unfiltered", _) => return Err(invalid("a boolean")),
             _ if Kind::of(descriptor).is_some() => self.expressions.push((descriptor, value)),

@@ -32,6 +32,7 @@ pub(super) fn apply<D: Driver>(
         known.filter_map(|(shard, changes)| Some((Store::of_shard(*shard)?, &changes[..])))
     };
     let definitions = || stores().filter(|(store, _)| *store == Store::Replicated);
+    let replicated = || definitions().flat_map(|(_, changes)| changes);
     let mut is_fenced = false;
     let mut next = driver.topology();
     // The first changes after a start contain all rows. They schedule no updates of options or
@@ -47,10 +48,8 @@ pub(super) fn apply<D: Driver>(
         }
         let before = (!is_first && event_exchange::has_bindings(&next)).then(|| next.clone());
         if let Err(first) = next.apply(store, changes) {
-            let others = changes
-                .iter()
-                .filter_map(ApplyError::of)
-                .filter(|it| *it != first);
+            let errors = changes.iter().filter_map(ApplyError::of);
+            let others = errors.filter(|it| *it != first);
             for error in std::iter::once(first.clone()).chain(others) {
                 driver.notice(Notice::UnreadableRow(error.to_string()));
             }
@@ -77,16 +76,14 @@ pub(super) fn apply<D: Driver>(
     let is_ended = next.has_ended(driver.home());
     driver.set_topology(next);
     if !is_first {
-        schedule_option_updates(driver, definitions().flat_map(|(_, changes)| changes));
-        schedule_permission_checks(driver, definitions().flat_map(|(_, changes)| changes));
+        schedule_option_updates(driver, replicated());
+        schedule_permission_checks(driver, replicated());
     }
     for (store, changes) in stores() {
         clean_up_ownerless(driver, store, changes, is_ended);
     }
-    for change in definitions().flat_map(|(_, changes)| changes) {
-        row_gaps::apply(driver, change, follow_ups);
-    }
-    for deletion in definitions().flat_map(|(_, changes)| changes.iter().filter_map(Deletion::of)) {
+    replicated().for_each(|change| row_gaps::apply(driver, change, follow_ups));
+    for deletion in replicated().filter_map(Deletion::of) {
         driver.note(NodeTask::CloseSessions(deletion));
     }
     // The task reads the topology, so the topology is installed first.

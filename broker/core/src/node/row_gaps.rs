@@ -6,8 +6,9 @@ use std::collections::{BTreeSet, VecDeque};
 use warren_cluster_core::broken;
 use warren_cluster_core::ids::ShardId;
 use warren_cluster_core::inbox::Input;
-use warren_cluster_core::members::RowGap;
-use warren_cluster_core::rows::{Change, Precondition, Transaction, Version, WaitFor, Write};
+use warren_cluster_core::rows::{
+    Change, Precondition, RowGap, Transaction, Version, WaitFor, Write,
+};
 
 use super::{Driver, LaneInput, Notice};
 use crate::definitions::{DestinationKind, Store};

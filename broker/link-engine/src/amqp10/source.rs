@@ -139,7 +139,7 @@ fn filters(job: &Job, start: Start) -> BytesMut {
             _ = it
                 .symbol(OFFSET_FILTER)
                 .described_by_name(OFFSET_FILTER)
-                .value(value)
+                .value(value);
         });
     })
 }

@@ -131,7 +131,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                     WaitFor::Nothing => {}
                     WaitFor::Here(ticket) => immediate.push((ticket, committed)),
                     WaitFor::Routers(ticket) if at == LOCAL_ROWS => {
-                        routes.push((ticket, committed))
+                        routes.push((ticket, committed));
                     }
                     WaitFor::Everywhere(ticket) | WaitFor::Routers(ticket) => {
                         results.push((ticket, committed));

@@ -96,7 +96,7 @@ impl Publisher for Client {
                 _ = it
                     .raw(DURABLE_HEADER)
                     .described(descriptor::DATA)
-                    .binary(body)
+                    .binary(body);
             });
             numbers.insert(self.send(&message)?, *number);
         }

@@ -82,7 +82,7 @@ impl Client {
             writer.map(|map| {
                 filters
                     .iter()
-                    .for_each(|it| _ = map.symbol(it.0).described_by_name(it.0).string(it.1))
+                    .for_each(|it| _ = map.symbol(it.0).described_by_name(it.0).string(it.1));
             });
         });
         let link = LinkSettings {

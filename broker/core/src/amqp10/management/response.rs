@@ -44,7 +44,7 @@ impl Response {
 
     pub(super) fn removed(messages: u64) -> Self {
         Self::new(200, |body| {
-            _ = body.map(|map| _ = map.string("message_count").ulong(messages))
+            _ = body.map(|map| _ = map.string("message_count").ulong(messages));
         })
     }
 

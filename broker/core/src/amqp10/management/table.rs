@@ -70,7 +70,10 @@ fn write_field(value: &FieldValue, writer: &mut Writer<'_>) {
         FieldValue::Array(items) => {
             writer.list(|list| items.iter().for_each(|it| write_field(it, list)))
         }
-        FieldValue::Table(table) => return write(table, writer),
+        FieldValue::Table(table) => {
+            write(table, writer);
+            writer
+        }
         other => writer.value(other.as_i64().map_or(Value::Null, Value::Long)),
     };
 }

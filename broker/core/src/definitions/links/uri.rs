@@ -224,7 +224,7 @@ impl Uri {
                 let hostname = percent_decode(value)?;
                 match hostname.strip_prefix("vhost:") {
                     Some(vhost) if (1..=255).contains(&vhost.len()) => {
-                        self.vhost = Some(vhost.to_owned())
+                        self.vhost = Some(vhost.to_owned());
                     }
                     Some(_) => return Err(invalid(name)),
                     None => options.hostname = Some(hostname),

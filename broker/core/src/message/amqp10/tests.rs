@@ -17,7 +17,7 @@ pub(crate) fn map_section(code: u64, entries: &[(&str, Value<'_>)]) -> Vec<u8> {
     let write = |map: &mut Writer<'_>| {
         entries
             .iter()
-            .for_each(|it| _ = map.symbol(it.0).value(it.1))
+            .for_each(|it| _ = map.symbol(it.0).value(it.1));
     };
     Writer::collect(|it| _ = it.described(code).map(write)).to_vec()
 }

@@ -81,7 +81,7 @@ fn put_value(value: Value<'_>, out: &mut Vec<u8>) {
                 .iter()
                 .filter_map(|(key, value)| Some((key.as_text()?, value)));
             put_long(out, |out| {
-                named.for_each(|(name, value)| put_header(name, value, out))
+                named.for_each(|(name, value)| put_header(name, value, out));
             });
         }
         Value::Described(described) => put_value(described.value(), out),

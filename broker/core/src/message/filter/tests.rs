@@ -9,7 +9,7 @@ use crate::message::amqp10::tests::{map_section, stored};
 
 fn compile(kind: Kind, value: Value<'_>) -> Result<Expression, String> {
     Expression::compile(&Writer::collect(|it| {
-        _ = it.map(|it| _ = it.ulong(kind as u64).value(value))
+        _ = it.map(|it| _ = it.ulong(kind as u64).value(value));
     }))
 }
 

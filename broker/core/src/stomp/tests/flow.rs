@@ -1,7 +1,7 @@
 //! Fragmented and large frames, and frames that have to wait.
 
 use warren_cluster_core::ids::{Instant, NodeId};
-use warren_cluster_core::members::RowGap;
+use warren_cluster_core::rows::RowGap;
 
 use super::*;
 use crate::definitions::Store;

@@ -149,7 +149,7 @@ impl Client {
         };
         let request = Writer::collect(|sections| {
             sections.composite(descriptor::PROPERTIES, |it| {
-                _ = it.ulong(1).null().string(&self.address).string("PUT")
+                _ = it.ulong(1).null().string(&self.address).string("PUT");
             });
             sections
                 .described(descriptor::AMQP_VALUE)
@@ -280,7 +280,7 @@ impl Client {
     fn take_answer(&mut self, drain: bool, (count, credit): (u32, u32)) -> Checked {
         match std::mem::replace(&mut self.awaited, Awaited::Nothing) {
             Awaited::Echo { .. } if !drain && count == self.count => {
-                self.limit = self.limit.max(count)
+                self.limit = self.limit.max(count);
             }
             Awaited::Drain(queued) if drain && (count, credit) == (self.limit, 0) => {
                 let missing = &queued - &self.received;
