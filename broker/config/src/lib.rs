@@ -87,7 +87,6 @@ pub struct Config {
     pub https: OptionalListener,
     pub metrics_https: OptionalListener,
     pub tls: ListenerTls,
-    pub ssl_handshake_timeout: u64,
     /// AMQP connections begin with a load balancer's PROXY header, which names the client.
     pub proxy_protocol: bool,
     pub mechanisms: Vec<Mechanism>,
@@ -195,7 +194,6 @@ impl Config {
             https: Default::default(),
             metrics_https: Default::default(),
             tls: ListenerTls::empty(),
-            ssl_handshake_timeout: 0,
             proxy_protocol: false,
             mechanisms: Vec::new(),
             amqp10_adds_anonymous: false,

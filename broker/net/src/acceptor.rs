@@ -141,7 +141,8 @@ impl Acceptor {
         mut permit: ConnectionPermit,
     ) -> io::Result<Established> {
         let broker = &self.broker;
-        let until = Instant::now() + Duration::from_millis(broker.config().ssl_handshake_timeout);
+        let millis = broker.config().connections.ssl_handshake_timeout;
+        let until = Instant::now() + Duration::from_millis(millis);
         if self.expects_proxy_header {
             *peer = timeout_at(until, proxy::read_header(&mut tcp))
                 .await??

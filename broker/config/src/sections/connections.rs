@@ -18,6 +18,8 @@ pub struct Connections {
     pub permits_address_v1: bool,
     /// In milliseconds.
     pub handshake_timeout: u64,
+    /// In milliseconds.
+    pub ssl_handshake_timeout: u64,
 }
 
 /// How AMQP channels consume and publish.
@@ -64,7 +66,10 @@ pub(super) const SECTION: Section = Section {
             .default("5s")
             .unit(Unit::Milliseconds)
             .about("The time limit for the PROXY header and TLS handshake on messaging ports.")
-            .sets(|c, v| put(integer(v, 1, 3_600_000), &mut c.ssl_handshake_timeout)),
+            .sets(|c, v| {
+                let timeout = integer(v, 1, 3_600_000);
+                put(timeout, &mut c.connections.ssl_handshake_timeout)
+            }),
         key("frame_max")
             .default("128KiB")
             .unit(Unit::Bytes)

@@ -119,7 +119,7 @@ async fn configuration(call: Call) -> Answer {
         "consumer_max_per_channel": config.channels.consumer_max_per_channel,
         "consumer_timeout": config.consumer_timeout,
         "handshake_timeout": config.connections.handshake_timeout,
-        "ssl_handshake_timeout": config.ssl_handshake_timeout,
+        "ssl_handshake_timeout": config.connections.ssl_handshake_timeout,
         "log.console.level": config.logging.levels()[0],
         "warren.node_name": config.node_name,
         "warren.data_dir": config.data_dir.to_string_lossy(),
