@@ -11,7 +11,7 @@ use super::fault::Stop;
 use super::publish::Destination;
 use crate::auth::access::{Access, Resource};
 use crate::client::{Need, Started};
-use crate::definitions::{Bind, DeclareQueue, DestinationKind, ExchangeKind};
+use crate::definitions::{Bind, DeclareQueue, DestinationKind};
 use crate::dispatch::reply_address;
 use crate::endpoint::context::StepContext;
 use crate::exception::Exception;
@@ -128,34 +128,13 @@ impl Amqp10Session {
         let sources = Vec::from_iter(links.map(|it| (it.state.number(), it.state.address.clone())));
         for (link, address) in sources {
             if let Some(Address::Exchange(exchange, Some(key))) = Address::parse_v1(&address)
-                && let Err(error) = self.check_source(exchange.as_bytes(), key.as_bytes(), cx)
+                && let Err(error) =
+                    self.client
+                        .check_source(exchange.as_bytes(), key.as_bytes(), cx)
             {
                 self.fail_link(link, &error.into(), cx);
             }
         }
-    }
-
-    fn check_source(
-        &mut self,
-        exchange: &[u8],
-        key: &[u8],
-        cx: &mut StepContext<'_, '_>,
-    ) -> Result<(), Exception> {
-        let access = Access::Read;
-        self.client
-            .check(Need::Resource(access, Resource::Exchange(exchange)), cx)?;
-        let found = cx
-            .vhost(&self.client.endpoint, exchange)?
-            .exchange(exchange);
-        if found.is_some_and(|it| it.row.routes_as() == ExchangeKind::Topic) {
-            let need = Need::Topic {
-                access,
-                exchange,
-                key,
-            };
-            self.client.check(need, cx)?;
-        }
-        Ok(())
     }
 
     fn address_v1<'a>(&self, text: &'a str) -> Option<Address<'a>> {

@@ -9,7 +9,8 @@ use warren_cluster_core::ids::NodeId;
 use warren_protocol::{Properties, Property};
 
 use super::{Client, Handler, Need};
-use crate::auth::access::Resource;
+use crate::auth::access::{Access, Resource};
+use crate::definitions::ExchangeKind;
 use crate::endpoint::context::StepContext;
 use crate::endpoint::producer::Publish;
 use crate::endpoint::remote_lookup::RemoteLookups;
@@ -156,6 +157,27 @@ impl<P> Client<P> {
         let allowed = routing.check_need(need, cx);
         self.endpoint.put_routing(routing);
         allowed
+    }
+
+    /// Checks that the user may read the messages of an exchange that match a binding key.
+    pub(crate) fn check_source(
+        &mut self,
+        exchange: &[u8],
+        key: &[u8],
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<(), Exception> {
+        let access = Access::Read;
+        self.check(Need::Resource(access, Resource::Exchange(exchange)), cx)?;
+        let found = cx.vhost(&self.endpoint, exchange)?.exchange(exchange);
+        if found.is_some_and(|it| it.row.routes_as() == ExchangeKind::Topic) {
+            let need = Need::Topic {
+                access,
+                exchange,
+                key,
+            };
+            self.check(need, cx)?;
+        }
+        Ok(())
     }
 
     #[inline]

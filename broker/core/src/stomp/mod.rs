@@ -205,6 +205,12 @@ impl Handler for StompSession {
         self.refuse(&error.into(), None, cx);
     }
 
+    fn permissions_changed(&mut self, cx: &mut StepContext<'_, '_>) {
+        if let Some((number, error)) = self.forbidden_subscription(cx) {
+            self.consumer_forbidden(number, error, cx);
+        }
+    }
+
     fn timed_out(&mut self, cx: &mut StepContext<'_, '_>) {
         let text = format!("the client sent nothing for {SILENT_INTERVALS} heartbeat intervals");
         self.failure = Some(text);

@@ -17,6 +17,7 @@ use super::{CHANNEL, StompSession, Wait};
 use crate::auth::access::{Access, Resource};
 use crate::client::{Need, Outgoing, Started, Subscribe};
 use crate::endpoint::context::StepContext;
+use crate::exception::Exception;
 use crate::ids::Token;
 use crate::operations::Operation;
 use crate::shard::effect::Refusal;
@@ -33,6 +34,12 @@ pub(super) enum AckMode {
     Individual,
 }
 
+/// The source of a `/topic/` or `/exchange/` subscription.
+struct Binding {
+    exchange: Box<[u8]>,
+    key: Box<[u8]>,
+}
+
 pub(super) struct Subscription {
     pub(super) ack: AckMode,
     /// The delivery tags of the unacknowledged messages.
@@ -40,6 +47,7 @@ pub(super) struct Subscription {
     queue: Box<[u8]>,
     /// Whether the queue belongs to the subscription, so that unsubscribing may delete it.
     owns_queue: bool,
+    binding: Option<Binding>,
     /// Whether the client has unsubscribed.
     pub(super) is_ending: bool,
     /// The receipt of the `UNSUBSCRIBE`.
@@ -91,6 +99,13 @@ impl StompSession {
             Destination::Topic(_) | Destination::Exchange(..)
         );
         let (number, token) = self.attach(&request, ack, owns_queue, cx)?;
+        if owns_queue && let Some(subscription) = self.subscriptions.get_mut(&number) {
+            let (exchange, key) = destination.address(&self.options.topic_exchange);
+            subscription.binding = Some(Binding {
+                exchange: exchange.into(),
+                key: key.into(),
+            });
+        }
         let receipt = self.reserve_receipt(head);
         self.wait = Some(Wait::Attach {
             token,
@@ -98,6 +113,25 @@ impl StompSession {
             receipt,
         });
         Ok(())
+    }
+
+    /// The first subscription to an exchange or topic that the user may no longer read.
+    pub(super) fn forbidden_subscription(
+        &mut self,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Option<(u32, Exception)> {
+        if self.client.endpoint.asks_backend() {
+            return None;
+        }
+        for (&number, subscription) in &self.subscriptions {
+            if !subscription.is_ending
+                && let Some(Binding { exchange, key }) = &subscription.binding
+                && let Err(error) = self.client.check_source(exchange, key, cx)
+            {
+                return Some((number, error));
+            }
+        }
+        None
     }
 
     /// The queue behind a `/temp-queue/` destination. Its first use creates it and subscribes.
@@ -153,6 +187,7 @@ impl StompSession {
             unacked: BTreeSet::new(),
             queue: request.queue.into(),
             owns_queue,
+            binding: None,
             is_ending: false,
             receipt: None,
         };

@@ -1,6 +1,7 @@
 //! Subscriptions and acknowledgements.
 
 use super::*;
+use crate::definitions::{TopicPermissionKey, TopicPermissionRow};
 use crate::endpoint::event::Event;
 use crate::operations::cleanups::Cleanup;
 
@@ -160,6 +161,36 @@ fn lost_permission_closes_a_subscriber() {
     node.ask(client, &["SUBSCRIBE|destination:q1"]);
     node.user("guest", "^q2$");
     assert_eq!(node.brief(client, &[]), ["error access_refused"]);
+}
+
+#[test]
+fn lost_permission_for_its_exchange_or_topic_closes_a_subscriber() {
+    for (destination, expected) in [
+        ("q1", ""),
+        ("/topic/open", ""),
+        ("/exchange/amq.direct/secret", ""),
+        ("/topic/secret", "error access_refused"),
+        ("/exchange/amq.topic/secret", "error access_refused"),
+        ("/exchange/amq.fanout", "error access_refused"),
+    ] {
+        let mut node = Node::new();
+        let client = node.client();
+        let subscribe = format!("SUBSCRIBE|id:0|destination:{destination}|receipt:s");
+        assert_eq!(node.brief(client, &[&subscribe]), ["receipt s"]);
+        node.user("guest", "gen|stomp|q1|topic|direct");
+        let key = TopicPermissionKey {
+            user: "guest",
+            vhost: "/",
+            exchange: b"amq.topic",
+        };
+        let row = TopicPermissionRow {
+            write: String::new(),
+            read: "^open$".to_owned(),
+        };
+        node.put(key.encode(), row.encode());
+        let replies = node.brief(client, &[]);
+        assert_eq!(replies.concat(), expected, "{destination}");
+    }
 }
 
 #[test]
