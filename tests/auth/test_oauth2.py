@@ -72,6 +72,18 @@ def test_explain_names_the_claim_and_the_scope(broker: Broker) -> None:
     assert refused.returncode == 1 and "the claim 'aud' is \"other\"" in refused.stdout
 
 
+def test_explain_reports_an_unchecked_topic_permission(broker: Broker) -> None:
+    for flags, is_incomplete in (
+        ("--permission=write --exchange=amq.topic", True),
+        ("--permission=read --exchange=amq.topic", True),
+        ("--permission=configure --exchange=amq.topic", False),
+        ("--permission=write --exchange=amq.topic --routing-key=a", False),
+        ("--permission=write --exchange=amq.direct", False),
+    ):
+        allowed = broker.command("auth", "explain", *flags.split(), stdin=token())
+        assert allowed.returncode == 0 and ("was not checked" in allowed.stdout) == is_incomplete, allowed.stdout
+
+
 def test_explain_names_common_mistakes(broker: Broker) -> None:
     for flag, secret, cause in (
         ("--api", token("mq.read:*/*"), "needs the tag management"),

@@ -6,15 +6,19 @@ use std::sync::Arc;
 use warren_api::admin_v1::{AccessDecision, ExplainAccessResponse};
 use warren_backends::Trace;
 use warren_broker_core::auth::LoginRequest;
-use warren_broker_core::auth::access::{Access, AccessCache};
+use warren_broker_core::auth::access::{Access, AccessCache, Resource};
 use warren_broker_core::auth::external::{Authority, Question};
 use warren_broker_core::auth::identity::{Identity, Privilege};
 use warren_broker_core::auth::need::Need;
 use warren_broker_core::auth::subject::Subject;
+use warren_broker_core::definitions::ExchangeKind;
 use warren_broker_core::topology::Topology;
 
 use super::Protocol;
 use crate::broker::Broker;
+
+const KEY_NOT_CHECKED: &str =
+    "; the topic permission was not checked and can still refuse, so add --routing-key";
 
 impl Broker {
     /// The decisions end with the first refusal.
@@ -64,11 +68,29 @@ impl Broker {
                 (is_allowed, reason),
             ));
             if !is_allowed {
-                break;
+                return response;
             }
+        }
+        if questions
+            .last()
+            .is_some_and(|it| needs_routing_key(&topology, it))
+            && let Some(last) = response.decisions.last_mut()
+        {
+            last.reason.push_str(KEY_NOT_CHECKED);
         }
         response
     }
+}
+
+/// Whether the question is about reading from or writing to a topic exchange, without a key.
+fn needs_routing_key(topology: &Topology, question: &Question) -> bool {
+    let need = question.need.as_ref().map(|it| it.get());
+    let Some(Need::Resource(Access::Read | Access::Write, Resource::Exchange(name))) = need else {
+        return false;
+    };
+    let vhost = topology.vhost(&question.vhost);
+    let exchange = vhost.and_then(|it| it.exchange(name));
+    exchange.is_some_and(|it| it.row.routes_as() == ExchangeKind::Topic)
 }
 
 fn decision(action: String, backend: &str, (allowed, reason): (bool, String)) -> AccessDecision {
