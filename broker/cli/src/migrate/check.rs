@@ -176,6 +176,7 @@ pub(super) fn findings(facts: &Facts) -> Vec<Finding> {
         .chain(held)
         .chain(unknown_protocols(facts))
         .chain(clients)
+        .chain(conversion(facts))
         .chain(obstacles);
     all.map(|(is_obstacle, text)| Finding { is_obstacle, text })
         .collect()
@@ -185,12 +186,9 @@ pub(super) fn findings(facts: &Facts) -> Vec<Finding> {
 fn describe_clients(facts: &Facts, protocol: &str, count: usize) -> (bool, String) {
     let text = format!("{count} connections use {protocol}");
     match OptionalProtocol::of_connection(protocol) {
-        None if protocol.starts_with("AMQP 1") => (
-            false,
-            format!(
-                "{text}, which this cluster serves; moved messages are converted to AMQP 0-9-1"
-            ),
-        ),
+        None if protocol.starts_with("AMQP 1") => {
+            (false, format!("{text}, which this cluster serves"))
+        }
         None => (true, format!("{text}, which Warren does not support")),
         Some(it) if !facts.served.contains(&it) => {
             let name = it.name();
@@ -205,6 +203,15 @@ fn describe_clients(facts: &Facts, protocol: &str, count: usize) -> (bool, Strin
         ),
         Some(_) => (false, format!("{text}, which this cluster serves")),
     }
+}
+
+/// Connections over WebSocket, and connections without a known protocol, can also use AMQP 1.0.
+fn conversion(facts: &Facts) -> Option<(bool, String)> {
+    let text = "messages move over AMQP 0-9-1, so those of AMQP 1.0 publishers arrive converted; \
+                to keep them unchanged, empty their queues first with an AMQP 1.0 shovel";
+    let mut protocols = facts.protocols.iter().map(Option::as_deref);
+    let applies = protocols.any(|it| it.is_none_or(|name| name.contains("AMQP 1")));
+    applies.then(|| (false, text.to_owned()))
 }
 
 /// The state of MQTT that is not moved. A session continues from its moved queue for QoS 1.
@@ -395,6 +402,23 @@ mod tests {
         let is_obstacle = |protocol| describe_clients(&facts, protocol, 1).0;
         let protocols = ["Web MQTT 5-0", "MQTT 5-0", "Web STOMP 1.2", "AMQP 1-0"];
         assert_eq!(protocols.map(is_obstacle), [false, true, true, false]);
+    }
+
+    #[test]
+    fn connections_that_may_use_amqp_1_0_get_a_note_on_conversion() {
+        for (protocol, expected) in [
+            (Some("AMQP 1-0"), true),
+            (Some("Web AMQP 1-0"), true),
+            (None, true),
+            (Some("AMQP 0-9-1"), false),
+        ] {
+            let found = findings(&Facts {
+                protocols: vec![protocol.map(str::to_owned)],
+                ..Facts::default()
+            });
+            let has_note = found.iter().any(|it| it.text.contains("arrive converted"));
+            assert_eq!(has_note, expected, "{protocol:?}");
+        }
     }
 
     #[test]
