@@ -14,7 +14,6 @@ mod directory;
 #[cfg(test)]
 pub(crate) mod fixtures;
 pub mod recovery;
-mod row_gap;
 pub mod steps;
 #[cfg(test)]
 mod tests;
@@ -26,7 +25,6 @@ use crate::rows::{Change, RowKey, Version};
 
 pub use crate::machine::ReadReplicas;
 pub use directory::{Admission, Bootstrap, Directory, Wanted};
-pub use row_gap::RowGap;
 
 /// The first cluster version in which every node stores the CA's key itself, so that no row
 /// contains it.
@@ -52,7 +50,7 @@ pub const PACKED_EFFECTS_SINCE: u32 = 4;
 /// The first cluster version whose voters campaign in a different order for each shard.
 pub const SHUFFLED_CAMPAIGNS_SINCE: u32 = 4;
 
-/// The first cluster version whose nodes act on a [`RowGap`].
+/// The first cluster version whose nodes act on a [`crate::rows::RowGap`].
 pub const ROW_GAPS_SINCE: u32 = 4;
 
 /// Row kinds from this one upwards belong to the cluster.
@@ -75,8 +73,7 @@ pub(crate) mod kind {
     pub(crate) const ADMIN: u8 = 246;
     /// The row with the shards' read replicas. It exists since cluster version 3.
     pub(crate) const READ_REPLICAS: u8 = 247;
-    /// A [`super::RowGap`]. It exists since cluster version 4.
-    pub(crate) const ROW_GAP: u8 = 248;
+    // 248 is the kind of `rows::RowGap`. It exists since cluster version 4.
 }
 
 const _: () = assert!(

@@ -9,6 +9,7 @@
 
 pub(crate) mod codec;
 pub(crate) mod diff;
+mod gap;
 mod machine;
 mod page;
 pub(crate) mod table;
@@ -19,7 +20,7 @@ use bytes::Bytes;
 
 use crate::ids::{Incarnation, NodeId, Time};
 
-pub use crate::members::RowGap;
+pub use gap::RowGap;
 pub use machine::Rows;
 
 /// The number of a write. The first write has version 1.

@@ -14,8 +14,8 @@ use super::{DEFINITIONS, Lane};
 use crate::broken;
 use crate::ids::{Instant, NodeId, Now, ShardId};
 use crate::machine::Machine;
-use crate::members::{ROW_GAPS_SINCE, RowGap};
-use crate::rows::{Change, Transaction, Version, WaitFor, Write};
+use crate::members::ROW_GAPS_SINCE;
+use crate::rows::{Change, RowGap, Transaction, Version, WaitFor, Write};
 use crate::timing::{IDLE_HEARTBEAT_MILLIS, KEEPALIVE_MILLIS};
 
 /// A node seems to be alive if one of its messages has arrived within this time.

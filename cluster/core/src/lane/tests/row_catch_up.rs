@@ -4,9 +4,9 @@ use bytes::Bytes;
 
 use super::remote_queues::Net;
 use crate::ids::ShardId;
+use crate::members::ROW_GAPS_SINCE;
 use crate::members::fixtures::bootstrap_rows;
-use crate::members::{ROW_GAPS_SINCE, RowGap};
-use crate::rows::{RowKey, Version, WaitFor, Write};
+use crate::rows::{RowGap, RowKey, Version, WaitFor, Write};
 
 /// Three nodes with this cluster version, and their positions with the leader of shard 0 first.
 fn cluster(version: u32) -> (Net, [usize; 3]) {

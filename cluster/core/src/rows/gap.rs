@@ -5,9 +5,11 @@
 
 use bytes::{Buf, Bytes};
 
-use super::kind;
+use super::{Change, RowKey, Version};
 use crate::ids::NodeId;
-use crate::rows::{Change, RowKey, Version};
+
+/// One of the row kinds that are reserved for the cluster.
+const KIND: u8 = 248;
 
 /// A report that `router` may lack unlogged rows of `owner`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -23,7 +25,7 @@ impl RowGap {
     pub fn key(self) -> RowKey {
         let fields = [self.owner.0, self.router.0, self.copied.0];
         RowKey {
-            kind: kind::ROW_GAP,
+            kind: KIND,
             key: Bytes::from(fields.map(u64::to_be_bytes).concat()),
         }
     }
@@ -31,7 +33,7 @@ impl RowGap {
     /// The report that this change writes, if it writes one.
     #[must_use]
     pub fn of(change: &Change) -> Option<Self> {
-        if change.row.kind != kind::ROW_GAP || change.value.is_none() {
+        if change.row.kind != KIND || change.value.is_none() {
             return None;
         }
         let mut key = &change.row.key[..];
