@@ -30,7 +30,7 @@ def blocks(markdown: str) -> list[Block]:
 
 def usage_checks(shell: str) -> str:
     """Appends --help to each `warren` command, which then fails only if its usage is wrong."""
-    lines = re.findall(r"^warren [^|&>#\n]*", shell.replace("\\\n", " "), re.MULTILINE)
+    lines = re.findall(r"^warren [^|&<>#\n]*", shell.replace("\\\n", " "), re.MULTILINE)
     return "\n".join(f"{shlex.join(shlex.split(line))} --help >/dev/null" for line in lines)
 
 
