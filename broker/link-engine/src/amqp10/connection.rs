@@ -3,7 +3,7 @@
 use bytes::Buf as _;
 use warren_broker_core::definitions::links::{Sasl, Uri};
 use warren_cluster_core::ids::Instant;
-use warren_protocol::amqp10::client::{Client, Event, Failure, LinkSettings, Login, Settings};
+use warren_protocol::amqp10::client::{Client, Event, LinkSettings, Login, Settings};
 use warren_protocol::amqp10::frame;
 
 use crate::amqp::{Error, Wire};
@@ -12,7 +12,7 @@ use crate::context::{Context, Facts};
 const ATTACH_MILLIS: u64 = 30_000;
 const CLOSE_MILLIS: u64 = 1000;
 const TICK_MILLIS_MIN: u64 = 100;
-/// The responses to a broker's frames that may wait while it reads nothing.
+/// The limit on unsent responses, which grow while a broker sends frames and reads nothing.
 const RESPONSE_BYTES_MAX: usize = 4 << 20;
 
 pub(crate) struct Connection {
@@ -39,7 +39,7 @@ fn idle_millis(uri: &Uri) -> u32 {
 
 fn settings(uri: &Uri, container_id: String) -> Settings {
     let options = uri.amqp10.clone().unwrap_or_default();
-    let has_password = uri.user.is_some() || uri.address.is_none();
+    let defaults_to_plain = uri.user.is_some() || uri.address.is_none();
     let [user, password] =
         [&uri.user, &uri.password].map(|it| it.as_deref().unwrap_or("guest").to_owned());
     Settings {
@@ -47,7 +47,7 @@ fn settings(uri: &Uri, container_id: String) -> Settings {
             _ if uri.is_external => Login::External,
             Some(Sasl::Skipped) => Login::Skipped,
             Some(Sasl::Anonymous) => Login::Anonymous,
-            None if !has_password => Login::Anonymous,
+            None if !defaults_to_plain => Login::Anonymous,
             Some(Sasl::Plain) | None => Login::Plain { user, password },
         },
         container_id: options.container_id.unwrap_or(container_id),
@@ -94,9 +94,9 @@ impl Connection {
             .map_or(Ok(()), |cause| Err(Error::Other(cause)))
     }
 
-    pub(super) fn attach(&mut self, settings: &LinkSettings<'_>) -> u32 {
+    pub(super) fn attach(&mut self, settings: &LinkSettings<'_>) {
         (self.response_millis, self.respond_by) = (Some(ATTACH_MILLIS), None);
-        self.client.attach(settings, &mut self.wire.output)
+        self.client.attach(settings, &mut self.wire.output);
     }
 
     /// Passes the next frame to `take`. Returns `None` if no frame has arrived.
@@ -114,10 +114,12 @@ impl Connection {
         input.advance(parsed);
         self.response_bytes = self.response_bytes.min(unsent) + output.len() - unsent;
         let text = match result {
-            _ if self.response_bytes > RESPONSE_BYTES_MAX => "the broker does not read".to_owned(),
+            _ if self.response_bytes > RESPONSE_BYTES_MAX => {
+                "the broker sends requests, but does not read the responses".to_owned()
+            }
             Ok(None) => return self.check().map(|()| None),
             Ok(taken) => return Ok(taken),
-            Err(failure @ Failure::Closed { .. }) if failure.is_refusal() => {
+            Err(failure) if failure.is_refusal() => {
                 let text = failure.to_string();
                 return Err(Error::Channel { code: 0, text });
             }

@@ -45,7 +45,7 @@ pub(crate) struct Destination {
     pub(crate) connection: Connection,
     address: String,
     phase: Phase,
-    /// The publishes before `awaited`. A publish's delivery id is its sequence number minus one.
+    /// The number of publishes before `awaited`. A delivery id is the sequence number minus one.
     answered: u64,
     /// Whether each later publish lacks its outcome.
     awaited: VecDeque<bool>,

@@ -349,7 +349,7 @@ impl Source {
         }
     }
 
-    /// Grants credit. Returns true every few seconds.
+    /// Grants credit. Returns true when it is time to free unused buffers.
     pub(crate) fn tend(&mut self, _: &Facts, _: bool, cx: &mut Context<'_>) -> bool {
         if let Some(link) = self.link {
             let Connection { client, wire, .. } = &mut self.connection;
@@ -376,7 +376,7 @@ impl Source {
         }
     }
 
-    /// Releases the unsettled deliveries and closes. Returns true when it can be dropped.
+    /// Releases unsettled deliveries and closes. Returns true when the source can be dropped.
     pub(crate) fn finish(&mut self, _: &Facts, cx: &mut Context<'_>) -> bool {
         self.is_finishing = true;
         if !self.connection.is_closing() {
