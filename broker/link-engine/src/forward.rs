@@ -2,13 +2,17 @@
 //!
 //! Invariant: all other properties and headers keep their bytes and their order.
 
-use warren_broker_core::definitions::links::{Shovel, ShovelDestination, ShovelSource, Upstream};
+use warren_broker_core::definitions::links::{
+    Shovel, ShovelDestination, ShovelSource, Upstream, Uri,
+};
 use warren_broker_core::definitions::mqtt::level_key;
+use warren_protocol::amqp10::address;
 use warren_protocol::{FieldTable, FieldValue, Properties, Property, ShortString, Table};
 
 use crate::message::{Delivery, Message};
 use crate::plan::{Job, Spec};
 
+const ORIGINAL_CC: &str = "x-original-cc";
 const RECEIVED_FROM: &str = "x-received-from";
 const SHOVELLED: &str = "x-shovelled";
 
@@ -111,6 +115,9 @@ impl Route {
     }
 
     fn shovel(&self, spec: &Spec, shovel: &Shovel, message: &mut Message, now_seconds: u64) {
+        for name in misrouting_headers(shovel) {
+            rename_header(message, name, ORIGINAL_CC);
+        }
         if let Some(properties) = shovel.set_properties(Properties::from_raw(&message.properties)) {
             message.properties = properties;
             // An AMQP 1.0 consumer would otherwise get the old properties.
@@ -203,6 +210,25 @@ fn shovel_type(shovel: &Shovel) -> &'static str {
     }
 }
 
+/// The headers whose routing keys the destination would add to the key that the shovel sets. They
+/// would send copies to other queues, or back to the source.
+fn misrouting_headers(shovel: &Shovel) -> &'static [&'static str] {
+    // This cluster ignores them if a link without a user publishes to the default exchange.
+    let is_trusted = |uri: &Uri| uri.skips_login() && uri.user.is_none();
+    let is_move = shovel.keeps_routing || shovel.uris.iter().all(is_trusted);
+    match &shovel.destination {
+        ShovelDestination::Exchange { key: None, .. } => &[],
+        ShovelDestination::Exchange {
+            name: Some(name), ..
+        } if is_move && name.as_bytes().is_empty() => &[],
+        ShovelDestination::Queue { .. } if is_move => &[],
+        ShovelDestination::Address(to) if is_move && to.starts_with(address::QUEUES) => &[],
+        // Both headers would become the annotation `x-cc`.
+        ShovelDestination::Address(_) => &["x-cc", "CC"],
+        ShovelDestination::Queue { .. } | ShovelDestination::Exchange { .. } => &["CC"],
+    }
+}
+
 /// Restores the second routing key of an MQTT topic with dots, which the source does not deliver.
 fn route_by_mqtt_topic(message: &mut Message) {
     let properties = Properties::from_raw(&message.properties);
@@ -246,8 +272,18 @@ fn array_header(message: &Message, name: &str) -> Vec<FieldValue> {
     }
 }
 
-/// Leaves malformed properties as they are, so that the destination reports them.
+fn rename_header(message: &mut Message, old: &str, new: &'static str) {
+    if let Some(value) = header(message, old) {
+        edit_headers(message, Some(old), &FieldTable::new().with(new, value));
+    }
+}
+
 fn set_headers(message: &mut Message, new: &FieldTable) {
+    edit_headers(message, None, new);
+}
+
+/// Leaves malformed properties as they are, so that the destination reports them.
+fn edit_headers(message: &mut Message, removed: Option<&str>, new: &FieldTable) {
     let properties = Properties::from_raw(&message.properties);
     if properties.validate().is_err() {
         return;
@@ -257,9 +293,10 @@ fn set_headers(message: &mut Message, new: &FieldTable) {
         .unwrap_or(Table::EMPTY)
         .as_bytes()
         .to_vec();
-    for (name, _) in new.iter() {
+    let replaced = new.iter().map(|(name, _)| name.as_bytes());
+    for name in replaced.chain(removed.map(str::as_bytes)) {
         let mut others = Vec::with_capacity(headers.len());
-        if Table::from_raw(&headers).copy_without(name.as_bytes(), &mut others) == Ok(true) {
+        if Table::from_raw(&headers).copy_without(name, &mut others) == Ok(true) {
             headers = others;
         }
     }
@@ -275,6 +312,7 @@ mod tests {
     use std::sync::Arc;
 
     use warren_broker_core::definitions::{ParameterRow, Predeclared};
+    use warren_cluster_core::rows::Version;
     use warren_protocol::ShortStr;
 
     use super::*;
@@ -297,6 +335,10 @@ mod tests {
             .with("max-hops", max_hops);
         let upstream = Upstream::parse(&ParameterRow::new(keys), None).expect("valid");
         let job = Job::Exchange(Arc::new(upstream), Predeclared::EVENTS.row().into());
+        forward(from, to, &job, message)
+    }
+
+    fn forward(from: &str, to: &str, job: &Job, message: Message) -> Option<Message> {
         let spec = Spec {
             id: 0,
             vhost: "/".into(),
@@ -312,7 +354,7 @@ mod tests {
             ..Route::default()
         };
         route.forward(
-            (&spec, &job),
+            (&spec, job),
             Delivery {
                 tag: 1,
                 redelivered: false,
@@ -341,6 +383,44 @@ mod tests {
         let [old, new] = [before, after].map(|it| it.headers().expect("has headers").as_bytes());
         assert!(new.starts_with(old) && new.len() > old.len());
         assert_eq!(after.user_id(), None);
+    }
+
+    #[test]
+    fn shovel_renames_cc_only_if_the_destination_would_add_it_to_the_shovels_key() {
+        let queue = &FieldTable::new().with("dest-queue", "q");
+        let exchange = |name: &str| FieldTable::new().with("dest-exchange", name);
+        let keyed = |name: &str| exchange(name).with("dest-exchange-key", "q");
+        let at = |to: &str| {
+            FieldTable::new()
+                .with("dest-protocol", "amqp10")
+                .with("dest-address", to)
+        };
+        let moving = queue.clone().with("dest-keep-routing", true);
+        for (uri, keys, sent, expected) in [
+            ("amqp://host", queue.clone(), "CC", ORIGINAL_CC),
+            ("amqp://ann@", queue.clone(), "CC", ORIGINAL_CC),
+            ("amqp://host", keyed(""), "CC", ORIGINAL_CC),
+            ("amqp://", keyed("x"), "CC", ORIGINAL_CC),
+            ("amqp://host", at("/queues/q"), "CC", ORIGINAL_CC),
+            ("amqp://host", at("/queues/q"), "x-cc", ORIGINAL_CC),
+            ("amqp://", at("/exchanges/x/q"), "CC", ORIGINAL_CC),
+            ("amqp://", queue.clone(), "CC", "CC"),
+            ("amqp://", keyed(""), "CC", "CC"),
+            ("amqp://", at("/queues/q"), "CC", "CC"),
+            ("amqp://ann@", moving, "CC", "CC"),
+            ("amqp://host", exchange("x"), "CC", "CC"),
+        ] {
+            let keys = keys.with("src-uri", "amqp://").with("src-queue", "source");
+            let row = ParameterRow::new(keys.with("dest-uri", uri));
+            let job = Job::Shovel(Shovel::parse(&row).expect("valid").into(), Version(0));
+            let [sent, expected] = [sent, expected].map(|name| {
+                let (mut message, copies) = (message(), vec![FieldValue::from("source")]);
+                set_headers(&mut message, &FieldTable::new().with(name, copies));
+                message
+            });
+            let found = forward("a", "b", &job, sent).expect("is forwarded");
+            assert_eq!(found.properties, expected.properties, "{job:?}");
+        }
     }
 
     #[test]

@@ -223,7 +223,7 @@ impl Client {
 
     /// The node trusts a connection that has neither a host nor a password.
     fn has_native_frames(&self) -> bool {
-        self.uri.address.is_none() && self.uri.password.is_none()
+        self.uri.skips_login()
     }
 
     pub(crate) fn send(&mut self, method: &Method<'_>) {

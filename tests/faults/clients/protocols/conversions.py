@@ -27,7 +27,7 @@ DIFFERENCES: dict[str, str] = {
     "amqp(10|091) full to stomp: (u?byte|u?short|uint|true|[bBsui])": "RabbitMQ drops these types.",
     "amqp10 full to stomp: binary|mqtt binary id to stomp: x-correlation-id": "Warren replaces NUL in a header.",
     "(amqp091 uuid ids|mqtt bare) to stomp: persistent": "RabbitMQ writes 1 instead of false.",
-    "amqp091 dead-lettered: (header ttl|annotations x-cc)": "Dead-lettering has removed them.",
+    "amqp091 dead-lettered: header ttl|amqp(10|091) dead-lettered: annotations x-cc": "Dead-lettering has removed it.",
     r"filter .*'string': \[1\].*": "Warren refuses a filter that can match nothing.",
     r"filter .*'subject'\): None.*": "RabbitMQ allows null only for application properties.",
 }

@@ -27,6 +27,50 @@ pub(super) fn rabbitmqctl(node: &Node, words: &[&str]) -> Result<String> {
     Ok(String::from_utf8(output.stdout)?)
 }
 
+pub(crate) fn shovel_to_a_remote_queue_does_not_follow_cc(
+    context: &Context,
+    runtime: &Runtime,
+) -> Result<()> {
+    let node = Node::new(context, "shovel-cc")?;
+    let running = node.start()?;
+    let site = Site::of(runtime, &node, "%2F")?;
+    let uri = site.uri.as_str();
+    for (from, to, value) in [
+        ("a", "b", queue_to_queue((uri, "a"), (uri, "b"))),
+        (
+            "c",
+            "d",
+            amqp10::shovel([uri, uri], ["/queues/c", "/queues/d"]),
+        ),
+    ] {
+        let copy = format!("{from}-copy");
+        for queue in [from, to, copy.as_str()] {
+            site.declare(queue)?;
+        }
+        let message = json!({
+            "routing_key": from, "payload": "0", "payload_encoding": "string",
+            "properties": { "headers": { "CC": [from, copy] } },
+        });
+        let api = site.api.with("content-type", "application/json");
+        api.must(
+            200,
+            "POST /api/exchanges/%2F/amq.default/publish",
+            &message.to_string(),
+        )?;
+        site.define("shovel", from, value)?;
+        let mut inbox = site.consume(to)?;
+        let moved = inbox.expect(0..1)?;
+        ensure!(
+            ["CC", "x-original-cc"].map(|it| entries(&moved, it)) == [0, 2],
+            "{moved:?}"
+        );
+        site.publish("", from, 1..2)?;
+        inbox.expect(1..2)?;
+        site.await_length(&copy, 1)?;
+    }
+    running.stop()
+}
+
 pub(crate) fn shovel_keeps_order_and_properties_and_hides_its_password(
     context: &Context,
     runtime: &Runtime,

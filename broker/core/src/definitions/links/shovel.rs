@@ -178,9 +178,8 @@ impl Shovel {
         };
         let mut remarks = fields.finish()?;
         shovel.check_amqp10()?;
-        let is_local = |uri: &Uri| uri.address.is_none() && uri.password.is_none();
         let has_queue = matches!(shovel.destination, ShovelDestination::Queue { .. });
-        if shovel.keeps_routing && !(has_queue && shovel.uris.iter().all(is_local)) {
+        if shovel.keeps_routing && !(has_queue && shovel.uris.iter().all(Uri::skips_login)) {
             let text =
                 "'dest-keep-routing' needs 'dest-queue', and a URI without host and password";
             return Err(text.to_owned());

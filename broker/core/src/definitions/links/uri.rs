@@ -172,6 +172,12 @@ impl Uri {
         self.vhost.as_deref().unwrap_or("/")
     }
 
+    /// Whether the link connects inside its own node, without a login.
+    #[must_use]
+    pub fn skips_login(&self) -> bool {
+        self.address.is_none() && self.password.is_none()
+    }
+
     /// Whether both URIs name the same vhost at the same address.
     #[must_use]
     pub fn is_same_place(&self, other: &Self) -> bool {

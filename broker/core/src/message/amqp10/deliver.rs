@@ -140,11 +140,19 @@ fn write_annotated(
     values::remove_repeats(&mut added);
     history.redelivered |= deaths.is_some();
     write_header(properties, history, out);
+    // Dead-lettering and shovels remove `CC` when they replace the routing key.
+    let is_removed = |name: &[u8]| {
+        name == b"x-cc"
+            && !values::fields(properties.headers().unwrap_or_default()).any(|it| it.0 == b"CC")
+    };
     write_annotations(parts, out, |map| {
         for (key, value) in published.iter() {
             let is_replaced =
                 |name: &[u8]| is_generated(name) || added.iter().any(|it| it.0 == name);
-            if !key.as_text().is_some_and(is_replaced) {
+            if !key
+                .as_text()
+                .is_some_and(|it| is_replaced(it) || is_removed(it))
+            {
                 map.value(key).value(value);
             }
         }

@@ -102,6 +102,24 @@ fn only_headers_that_the_broker_has_changed_replace_annotations() {
 }
 
 #[test]
+fn cc_annotation_is_removed_together_with_its_header() {
+    let keys = Value::parse(b"\xc0\x04\x01\xa1\x01q").unwrap().0;
+    let message = stored(&map_section(
+        descriptor::MESSAGE_ANNOTATIONS,
+        &[("x-cc", keys)],
+    ));
+    let parts = MessageParts::decode(&message).unwrap();
+    for (properties, is_kept) in [(parts.properties, true), (&[0, 0][..], false)] {
+        let payload = delivered(&MessageParts {
+            properties,
+            ..parts
+        });
+        let found = Sections::scan(&payload).unwrap();
+        assert_eq!(found.annotations.get("x-cc").is_some(), is_kept);
+    }
+}
+
+#[test]
 fn message_keeps_its_properties_and_body_through_its_projection() {
     let properties = properties_section(&MessageProperties {
         message_id: Value::Uuid(*b"0123456789abcdef"),
