@@ -92,6 +92,7 @@ pub(crate) const BREAKS: &[(&str, Mode)] = &[
     ("mqtt_retained_after_live", Mode::Mqtt),
     ("no_row_catch_up", Mode::Mqtt),
     ("row_gap_ignored", Mode::Mqtt),
+    ("row_gap_not_awaited", Mode::Mqtt),
     ("mqtt_forwarded_not_retained", Mode::Mqtt),
     ("mqtt_publish_repeated", Mode::Mqtt),
     ("mqtt_delivery_not_logged", Mode::Mqtt),

@@ -103,6 +103,13 @@ pub(crate) fn version_in(rows: &crate::rows::Rows) -> u32 {
     cluster.map_or(0, |cluster| cluster.version)
 }
 
+/// Whether these definitions show that the node was removed from the cluster.
+pub(crate) fn is_removed_in(rows: &crate::rows::Rows, node: NodeId) -> bool {
+    let row = rows.row(&codec::node_key(node));
+    let node = row.and_then(|row| <Node as codec::Value>::decode(&row.value).ok());
+    node.is_some_and(|node| !node.is_member())
+}
+
 /// A value and the version of the write that stored it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Versioned<V> {

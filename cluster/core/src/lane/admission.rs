@@ -7,6 +7,8 @@
 //! - a leader appends a batch only if it fits on a majority of disks, because an entry that cannot
 //!   be committed would hold up all settles.
 
+use bytes::Bytes;
+
 use super::{Lane, leader_of, queue_at};
 use crate::batch::{Batch, HEADER_BYTES, Header, Kind, Outcome};
 use crate::consensus::{Entry, EntryKind, Message};
@@ -15,6 +17,7 @@ use crate::inbox::Outputs;
 use crate::log::ReserveUse;
 use crate::machine::Machine;
 use crate::replica::Budget;
+use crate::rows::RowGap;
 
 /// A follower drops entries while this many bytes wait for its disk.
 const PENDING_BYTES_MAX: u64 = 256 << 20;
@@ -172,11 +175,15 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     }
 
     /// Whether another node's entry may enter the shard's log. If so, space is reserved for it.
-    pub(super) fn admit(&mut self, shard: ShardId, entry: &[u8]) -> bool {
+    pub(super) fn admit(&mut self, shard: ShardId, entry: &Bytes) -> bool {
+        let payload = entry.get(HEADER_BYTES..).unwrap_or_default();
         let has_capacity = match queue_at(shard, &self.options) {
             _ if shard.is_unlogged() => !self.memory_is_scarce,
-            Some(at) => self.admit_batch(at, entry.get(HEADER_BYTES..).unwrap_or_default()),
-            None => self.store.log.admits(ReserveUse::Definitions, entry.len()),
+            Some(at) => self.admit_batch(at, payload),
+            None if self.store.log.admits(ReserveUse::Definitions, entry.len()) => true,
+            // A node starts no consumers until its report is stored, and consumers free the disk.
+            // A refusal would save little space, because it is logged too.
+            None => RowGap::are_all_writes_of(&entry.slice_ref(payload)),
         };
         self.lifecycle.is_running() && has_capacity
     }

@@ -4,7 +4,8 @@
 //! Invariants:
 //! - Before this node routes again, it has fetched each member's rows, or shard 0 has a [`RowGap`]
 //!   for that member. The report is in shard 0 so that it survives a crash of this node.
-//! - Every wait is bounded. If shard 0 stores nothing, the node routes and keeps reporting.
+//! - The wait for rows is bounded, but the wait for a report is not. Full disks do not prolong it,
+//!   because reports may use the whole reserve ([`super::admission`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +15,7 @@ use super::{DEFINITIONS, Lane};
 use crate::broken;
 use crate::ids::{Instant, NodeId, Now, ShardId};
 use crate::machine::Machine;
-use crate::members::ROW_GAPS_SINCE;
+use crate::members::{self, ROW_GAPS_SINCE};
 use crate::rows::{Change, RowGap, Transaction, Version, WaitFor, Write};
 use crate::timing::{IDLE_HEARTBEAT_MILLIS, KEEPALIVE_MILLIS};
 
@@ -26,7 +27,7 @@ const RESPONSE_MILLIS: u64 = 250;
 const PATH_MILLIS: u64 = 3_000;
 /// The wait for a live node that has responded. Its snapshot can be large.
 const TRANSFER_MILLIS: u64 = 10_000;
-/// How long routing waits for a report to commit, and the interval at which it is repeated.
+/// The interval at which a report is repeated until this node has applied it.
 const REPORT_MILLIS: u64 = 5_000;
 
 /// The fetches and reports that precede routing.
@@ -42,14 +43,11 @@ pub(super) struct RowCatchUp {
     /// The gaps that shard 0 is not known to have.
     unreported: BTreeSet<RowGap>,
     report_at: Instant,
-    /// The time until which routing waits for `unreported`.
-    report_deadline: Instant,
-    blocks_routing: bool,
 }
 
 impl RowCatchUp {
     pub(super) fn blocks_routing(&self) -> bool {
-        self.blocks_routing
+        !self.awaited.is_empty() || (!self.unreported.is_empty() && !broken!("row_gap_not_awaited"))
     }
 
     pub(super) fn receive_response(&mut self, from: NodeId, stamp: u64, version: Version) {
@@ -85,9 +83,6 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         if !self.row_catch_up.unreported.is_empty() && self.row_catch_up.report_at <= now.mono {
             self.report_row_gaps(now);
         }
-        let state = &mut self.row_catch_up;
-        state.blocks_routing = !state.awaited.is_empty()
-            || (!state.unreported.is_empty() && now.mono < state.report_deadline);
     }
 
     fn begin_row_catch_up(&mut self, now: Instant) {
@@ -129,7 +124,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                     router,
                     copied,
                 });
-                (state.report_at, state.report_deadline) = (now, now.plus_millis(REPORT_MILLIS));
+                state.report_at = now;
             } else {
                 state.awaited.insert(owner, wanted);
             }
@@ -170,17 +165,39 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let _ = self.transact(ShardId::DEFINITIONS, &transaction, WaitFor::Nothing, now);
     }
 
-    /// Handles the reports by and about this node among changes of the definitions.
-    pub(super) fn note_row_gaps(&mut self, changes: &[Change], now: Instant) {
+    /// Handles the reports and the removals of nodes among changes of the definitions.
+    pub(super) fn note_row_gaps(&mut self, changes: &[Change], now: Now) {
+        let mut may_be_obsolete = false;
         for change in changes {
             let Some(gap) = RowGap::of(change) else {
+                may_be_obsolete |= change.row.kind == members::kind::NODE;
                 continue;
             };
+            may_be_obsolete = true;
             if gap.owner == self.options.node {
-                self.definitions_lease.note_catch_up(gap.router, now);
+                self.definitions_lease.note_catch_up(gap.router, now.mono);
             } else if change.value == Some(self.row_catch_up.report_value()) {
                 self.row_catch_up.unreported.remove(&gap);
             }
         }
+        if may_be_obsolete {
+            self.delete_obsolete_row_gaps(now);
+        }
+    }
+
+    /// Deletes the reports about removed nodes. Every node does so, because any one may crash.
+    fn delete_obsolete_row_gaps(&mut self, now: Now) {
+        let rows = self.rows[DEFINITIONS].machine();
+        let mut gaps = RowGap::all_in(rows);
+        gaps.retain(|gap| members::is_removed_in(rows, gap.owner));
+        if gaps.is_empty() {
+            return;
+        }
+        let delete = |gap: RowGap| Write::Delete { row: gap.key() };
+        let transaction = Transaction {
+            preconditions: Vec::new(),
+            writes: gaps.into_iter().map(delete).collect(),
+        };
+        let _ = self.transact(ShardId::DEFINITIONS, &transaction, WaitFor::Nothing, now);
     }
 }

@@ -486,7 +486,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let local_version = self.rows[LOCAL_ROWS].machine().version();
         for (shard, changes) in &outputs.changes {
             if *shard == ShardId::DEFINITIONS {
-                self.note_row_gaps(changes, now.mono);
+                self.note_row_gaps(changes, now);
             }
         }
         // The version can be announced now, because the driver applies the changes of a step before

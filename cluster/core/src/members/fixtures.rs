@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::{Bootstrap, CertificateAuthority, Cluster, Node, NodeState};
 use crate::ids::{NodeId, Time};
-use crate::rows::Transaction;
+use crate::rows::{Transaction, Write};
 
 pub(crate) fn node(number: u64) -> Node {
     Node {
@@ -17,6 +17,13 @@ pub(crate) fn node(number: u64) -> Node {
         joined: Time(0),
         key: Bytes::copy_from_slice(&number.to_le_bytes()),
     }
+}
+
+/// Writes the row of a node that was removed.
+pub(crate) fn removal(id: NodeId) -> Write {
+    let mut removed = node(id.0);
+    removed.state = NodeState::Removed;
+    super::directory::put(super::codec::node_key(id), &removed)
 }
 
 /// The rows of a cluster that node 1 has bootstrapped.

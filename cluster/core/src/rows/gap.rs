@@ -1,11 +1,11 @@
 //! The row with which a node reports that it routes without another node's newest unlogged rows.
 //!
 //! The key has all fields, so that a later report cannot hide an earlier one. The owner deletes the
-//! row once it has acted on it.
+//! row once it has acted on it. If the owner is removed from the cluster, the other nodes do.
 
 use bytes::{Buf, Bytes};
 
-use super::{Change, RowKey, Version};
+use super::{Change, RowKey, Rows, Transaction, Version, Write};
 use crate::ids::NodeId;
 
 /// One of the row kinds that are reserved for the cluster.
@@ -42,5 +42,26 @@ impl RowGap {
             router: NodeId(key.try_get_u64().ok()?),
             copied: Version(key.try_get_u64().ok()?),
         })
+    }
+
+    /// The reports in these definitions.
+    pub(crate) fn all_in(rows: &Rows) -> Vec<Self> {
+        let start = RowKey {
+            kind: KIND,
+            key: Bytes::new(),
+        };
+        let table = rows.snapshot();
+        let following = table.after(Some(&start));
+        following.map_while(|row| Self::of(&row.change())).collect()
+    }
+
+    /// Whether an encoded transaction writes or deletes reports and no other rows.
+    pub(crate) fn are_all_writes_of(transaction: &Bytes) -> bool {
+        let is_report = |write: &Write| match write {
+            Write::Put { row, .. } | Write::Delete { row } => row.kind == KIND,
+            Write::Leap(_) => false,
+        };
+        Transaction::decode(transaction)
+            .is_ok_and(|it| !it.writes.is_empty() && it.writes.iter().all(is_report))
     }
 }

@@ -1,12 +1,13 @@
 //! Tests that a node routes without another node's unlogged rows only after it has reported that.
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 
-use super::remote_queues::Net;
-use crate::ids::ShardId;
+use super::remote_queues::{Net, key};
+use crate::batch::HEADER_BYTES;
+use crate::ids::{NodeId, ShardId};
 use crate::members::ROW_GAPS_SINCE;
-use crate::members::fixtures::bootstrap_rows;
-use crate::rows::{RowGap, RowKey, Version, WaitFor, Write};
+use crate::members::fixtures::{bootstrap_rows, removal};
+use crate::rows::{RowGap, RowKey, Transaction, Version, WaitFor, Write};
 
 /// Three nodes with this cluster version, and their positions with the leader of shard 0 first.
 fn cluster(version: u32) -> (Net, [usize; 3]) {
@@ -43,6 +44,19 @@ fn wait_until_routing(net: &mut Net, at: usize, millis_max: u64) {
 fn gaps(net: &Net, at: usize) -> Vec<RowGap> {
     let rows = net.lane(at).rows(ShardId::DEFINITIONS).expect("hosted");
     rows.all().iter().filter_map(RowGap::of).collect()
+}
+
+fn gap(owner: u64, router: u64) -> RowGap {
+    RowGap {
+        owner: NodeId(owner),
+        router: NodeId(router),
+        copied: Version(0),
+    }
+}
+
+fn put(row: RowKey) -> Write {
+    let value = Bytes::new();
+    Write::Put { row, value }
 }
 
 fn isolate(net: &mut Net, at: usize) {
@@ -88,6 +102,66 @@ fn restarted_node_reports_an_unreachable_node_once_the_cluster_version_allows_it
         };
         let expected = Vec::from_iter((version == ROW_GAPS_SINCE).then_some(gap));
         assert_eq!(gaps(&net, router), expected);
+    }
+}
+
+#[test]
+fn node_does_not_route_for_as_long_as_its_report_is_not_stored() {
+    let (mut net, [leader, owner, router]) = cluster(ROW_GAPS_SINCE);
+    isolate(&mut net, router);
+    bind(&mut net, owner);
+    net.unlink(leader, owner);
+    net.held_up = Some(leader);
+    net.link(leader, router);
+    for _ in 0..500 {
+        net.pass(40);
+        assert!(!routes(&net, router));
+    }
+    assert!(net.now.mono < net.lane(router).definitions_lease.valid_until());
+    net.release_held();
+    wait_until_routing(&mut net, router, 6_000);
+    let is_expected = |it: &RowGap| (it.owner, it.router) == (net.id(owner), net.id(router));
+    assert!(gaps(&net, leader).iter().any(is_expected));
+}
+
+#[test]
+fn leader_without_space_for_definitions_admits_only_reports() {
+    let (mut net, [leader, ..]) = cluster(ROW_GAPS_SINCE);
+    let lane = net.nodes[leader].lane.as_mut().expect("started");
+    lane.store.log.set_free_disk(0);
+    lane.store.log.expect_entries(1 << 30);
+    let row = gap(1, 2).key();
+    for (writes, is_admitted) in [
+        (vec![], false),
+        (vec![put(key(1))], false),
+        (vec![put(row.clone()), put(key(1))], false),
+        (vec![put(row.clone())], true),
+        (vec![Write::Delete { row }], true),
+    ] {
+        let transaction = Transaction {
+            preconditions: Vec::new(),
+            writes,
+        };
+        let mut entry = BytesMut::zeroed(HEADER_BYTES);
+        transaction.encode(&mut entry);
+        let admits = lane.admit(ShardId::DEFINITIONS, &entry.freeze());
+        assert_eq!(admits, is_admitted, "{transaction:?}");
+    }
+}
+
+#[test]
+fn reports_about_a_removed_node_are_deleted_and_its_own_reports_are_kept() {
+    let (mut net, [leader, ..]) = cluster(ROW_GAPS_SINCE);
+    let (own, about, late) = (gap(1, 9), gap(9, 1), gap(9, 2));
+    for (write, expected) in [
+        (put(own.key()), vec![own]),
+        (put(about.key()), vec![own, about]),
+        (removal(NodeId(9)), vec![own]),
+        (put(late.key()), vec![own]),
+    ] {
+        net.transact_in(ShardId::DEFINITIONS, leader, None, write);
+        net.pass(1_000);
+        assert_eq!(gaps(&net, leader), expected);
     }
 }
 

@@ -31,7 +31,8 @@ pub(super) fn stage(cluster: &mut Cluster) {
 fn publish_after_absence(cluster: &mut Cluster, sockets: &mut Vec<Socket>) -> Option<()> {
     let owner = cluster.any_serving()?;
     let router = cluster.any_serving().filter(|it| *it != owner)?;
-    match cluster.rng.permille(500) {
+    let restarts = cluster.rng.permille(500);
+    match restarts {
         true => cluster.crash(router),
         false => cluster.isolate(cluster.hosts[router].id),
     }
@@ -41,9 +42,17 @@ fn publish_after_absence(cluster: &mut Cluster, sockets: &mut Vec<Socket>) -> Op
     if !is_reachable {
         cluster.isolate(cluster.hosts[owner].id);
     }
+    let is_report_delayed = !is_reachable && !restarts && cluster.rng.permille(500);
+    if is_report_delayed {
+        // The router regains its lease, but its proposals do not reach shard 0.
+        let from = cluster.hosts[router].id;
+        for host in &cluster.hosts {
+            cluster.net.slow(from, host.id, [0, 2 * WAIT_MICROS, 0]);
+        }
+    }
     cluster.start_all();
     request(cluster, sockets, router, "SEND")?;
-    if !is_reachable && cluster.rng.permille(300) {
+    if is_report_delayed || (!is_reachable && cluster.rng.permille(300)) {
         // The owner must learn of the gap even if the router forgets it.
         cluster.crash(router);
         cluster.start_all();
