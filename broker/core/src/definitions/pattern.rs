@@ -167,12 +167,19 @@ impl Pattern {
     /// Whether the name matches. An invalid pattern matches nothing.
     #[must_use]
     pub fn matches(&self, name: &[u8]) -> bool {
+        self.try_matches(name).unwrap_or(false)
+    }
+
+    /// `None` if the pattern is invalid or exceeds a limit. A caller that negates the result must
+    /// not take that for a mismatch.
+    #[must_use]
+    #[inline]
+    pub fn try_matches(&self, name: &[u8]) -> Option<bool> {
         self.quick(name)
-            .unwrap_or_else(|| match self.compiled().map(|it| &it.expression) {
-                Some(Expression::Prefix(prefix)) => name.starts_with(prefix),
-                Some(Expression::Plain(regex)) => regex.is_match(name),
-                Some(Expression::Backtracking(regex)) => regex.is_match(name).unwrap_or(false),
-                None => false,
+            .or_else(|| match &self.compiled()?.expression {
+                Expression::Prefix(prefix) => Some(name.starts_with(prefix)),
+                Expression::Plain(regex) => Some(regex.is_match(name)),
+                Expression::Backtracking(regex) => regex.is_match(name).ok(),
             })
     }
 

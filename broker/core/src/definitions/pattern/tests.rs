@@ -7,6 +7,12 @@ fn look_aheads(count: usize) -> String {
 }
 
 #[test]
+fn invalid_pattern_is_distinguished_from_a_mismatch() {
+    let results = ["a", "b", "("].map(|it| Pattern::new(it).try_matches(b"a"));
+    assert_eq!(results, [Some(true), Some(false), None]);
+}
+
+#[test]
 fn ordinary_patterns_are_within_the_limits() {
     let names = Vec::from_iter((0..300).map(|it| format!(r"service-{it}\.in"))).join("|");
     for source in [
