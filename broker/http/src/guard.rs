@@ -14,6 +14,7 @@ use warren_backends::sealed::Credentials;
 use warren_broker_core::auth::identity::{Identity, Privilege};
 use warren_broker_core::auth::{self, Login, LoginError};
 use warren_broker_core::definitions::WebSessionRow;
+use warren_config::auth::Backend;
 
 use super::browser;
 use super::call::Call;
@@ -153,7 +154,8 @@ async fn repeat_login(
 
 /// Without a backend for it, a bearer token is meant for a proxy and is ignored.
 fn token(call: &Call) -> Option<&str> {
-    bearer_token(&call.headers).filter(|_| call.broker.backends().is_some())
+    let chain = call.broker.backends()?.chain(true);
+    bearer_token(&call.headers).filter(|_| chain.iter().any(|it| it.authn == Backend::OAuth2))
 }
 
 fn refuses_passwords(call: &Call) -> bool {
