@@ -309,11 +309,14 @@ async fn administrator(
         }
         Credential::Password(login) => {
             let checked = broker.identify(Protocol::Grpc, &login, address).await;
-            verify_login(broker, checked, address, path)?
+            let identity = checked.map_err(|it| login_failure(it, "wrong user or password"))?;
+            require_administrator(broker, &identity, address, path)?
         }
         Credential::Token(token) => {
             let checked = broker.identify_token(Protocol::Grpc, &token, address).await;
-            verify_login(broker, checked, address, path)?
+            let text = "the token was refused; `warren auth explain --api` shows why";
+            let identity = checked.map_err(|it| login_failure(it, text))?;
+            require_administrator(broker, &identity, address, path)?
         }
     };
     Ok(Administrator {
@@ -326,24 +329,23 @@ async fn administrator(
     })
 }
 
-/// Requires an accepted login with the `administrator` tag. Returns the caller's name, its proof
-/// and its form in the audit log.
-fn verify_login(
+/// All final refusals have the same `text`, so that they do not reveal which users exist.
+fn login_failure(error: LoginError, text: &str) -> Status {
+    match error {
+        LoginError::Unavailable => Status::unavailable(error.to_string()),
+        _ if error.is_temporary() => Status::resource_exhausted(error.to_string()),
+        _ => Status::unauthenticated(text),
+    }
+}
+
+/// Returns the caller's name, its proof and its form in the audit log.
+fn require_administrator(
     broker: &Broker,
-    checked: Result<Identity, LoginError>,
+    identity: &Identity,
     address: SocketAddr,
     path: &str,
 ) -> Result<(String, Proof, Principal), Status> {
-    let identity = checked.map_err(|error| {
-        if error.is_temporary() {
-            Status::resource_exhausted(error.to_string())
-        } else {
-            // The same error covers an unknown user and a wrong password, so that it reveals
-            // neither.
-            Status::unauthenticated("wrong user or password")
-        }
-    })?;
-    let who = Principal::caller(Via::Grpc, &identity, address);
+    let who = Principal::caller(Via::Grpc, identity, address);
     if !identity.may(Privilege::Administration) {
         warn_throttled!("admin API: access denied, because the user is not an \
                          administrator", %identity, %address);
@@ -351,7 +353,7 @@ fn verify_login(
         Call::new(broker.audit(), who, None, path, false).denied(&text);
         return Err(Status::permission_denied(text));
     }
-    let proof = match &identity {
+    let proof = match identity {
         Identity::User(user) => Proof::User(Arc::clone(user)),
         Identity::External(user) => Proof::External(Arc::clone(user)),
         Identity::Operator => return Err(Status::internal("a login yielded no user")),
@@ -373,4 +375,20 @@ fn verify_certificate(broker: &Broker, key: AdminKey) -> Result<String, Status> 
         administration::Refused::Unavailable(_) => Status::unavailable(why.to_string()),
         why => Status::unauthenticated(why.to_string()),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn outage_throttling_and_refusal_have_different_codes() {
+        for (error, code) in [
+            (LoginError::Unavailable, Code::Unavailable),
+            (LoginError::Throttled, Code::ResourceExhausted),
+            (LoginError::Refused, Code::Unauthenticated),
+        ] {
+            assert_eq!(login_failure(error, "refused").code(), code);
+        }
+    }
 }
