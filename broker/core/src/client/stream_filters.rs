@@ -17,14 +17,14 @@ const VALUES_MAX: usize = 4096;
 struct Filters<'a> {
     start: Option<Start>,
     values: Vec<Bytes>,
-    matches_unfiltered: bool,
+    matches_unfiltered: Option<bool>,
     expressions: Vec<(Value<'a>, Value<'a>)>,
 }
 
 /// Also returns the encoded map of the applied filters. Filters of unknown types are not applied.
 ///
 /// # Errors
-/// If a filter of a known type is invalid. Ignoring it would deliver unwanted messages.
+/// If a filter of a known type is invalid or repeated. Ignoring it would select wrong messages.
 pub(crate) fn subscription(set: Option<Map<'_>>) -> Result<(StreamSubscription, BytesMut), String> {
     let (mut filters, mut applied) = (Filters::default(), Vec::new());
     for (key, filter) in set.unwrap_or_default().iter() {
@@ -42,7 +42,8 @@ pub(crate) fn subscription(set: Option<Map<'_>>) -> Result<(StreamSubscription, 
         .map(|it| Expression::compile(&encode(&it)))
         .transpose()?;
     let is_filtered = expression.is_some() || !filters.values.is_empty();
-    let filter = Filter::new(filters.values, filters.matches_unfiltered).and(expression);
+    let matches_unfiltered = filters.matches_unfiltered == Some(true);
+    let filter = Filter::new(filters.values, matches_unfiltered).and(expression);
     let subscription = StreamSubscription {
         start: filters.start.unwrap_or(Start::Next),
         filter: is_filtered.then_some(filter),
@@ -66,19 +67,28 @@ impl<'a> Filters<'a> {
     fn add(&mut self, descriptor: Value<'a>, value: Value<'a>) -> Result<bool, String> {
         let name = descriptor.as_str().unwrap_or_default();
         let invalid = |expected: &str| format!("the filter '{name}' must be {expected}");
+        let repeated = || format!("a consumer can have only one filter '{name}'");
         match (name, value) {
             (_, Value::Null) => return Ok(false),
             (_, Value::Map(map)) if map.is_empty() => return Ok(false),
             ("rabbitmq:stream-offset-spec", _) => {
+                if self.start.is_some() {
+                    return Err(repeated());
+                }
                 let expected = "first, last, next, an offset, a timestamp or an age such as 1h";
                 self.start = Some(start(value).ok_or_else(|| invalid(expected))?);
             }
             ("rabbitmq:stream-filter", _) => {
+                if !self.values.is_empty() {
+                    return Err(repeated());
+                }
                 let expected = format!("a string or a list of at most {VALUES_MAX} strings");
                 self.values = values(value).ok_or_else(|| invalid(&expected))?;
             }
             ("rabbitmq:stream-match-unfiltered", Value::Bool(flag)) => {
-                self.matches_unfiltered = flag;
+                if self.matches_unfiltered.replace(flag).is_some() {
+                    return Err(repeated());
+                }
             }
             ("rabbitmq:stream-match-unfiltered", _) => return Err(invalid("a boolean")),
             _ if Kind::of(descriptor).is_some() => self.expressions.push((descriptor, value)),
@@ -132,10 +142,9 @@ mod tests {
             .filter_map(|it| it.0.as_str());
         assert_eq!(Vec::from_iter(keys), ["1m", "TRUE"]);
         assert!(subscribe(&[(offset, "soon")]).unwrap_err().contains(offset));
-        assert!(
-            subscribe(&[(sql, "a"), (sql, "b")])
-                .unwrap_err()
-                .contains("only one")
-        );
+        for name in [sql, offset, "rabbitmq:stream-filter"] {
+            let error = subscribe(&[(name, "first"), (name, "last")]).unwrap_err();
+            assert!(error.contains("only one"), "{error}");
+        }
     }
 }
