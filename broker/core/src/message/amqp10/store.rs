@@ -1,10 +1,13 @@
 //! Turns the sections of a published message into a native part, a projection and a body.
 
 use bytes::BufMut as _;
+use smallvec::SmallVec;
 use warren_protocol::amqp10::{DecodeError, Map, MessageProperties, Sections, Value, address};
 use warren_protocol::{FieldTable, Property, Table};
 
-use super::values::{put_bytes, put_decimal, put_header, put_long, put_short, short, uuid_text};
+use super::values::{
+    named, put_bytes, put_decimal, put_header, put_long, put_short, short, uuid_text,
+};
 use super::{
     BASIC_TYPE, CORRELATION_ID, ENCODED_TYPE, MESSAGE_ID, NativePart, is_annotation,
     is_routing_annotation,
@@ -210,7 +213,9 @@ pub(super) fn put_headers(sections: &Sections<'_>, ids: &MessageProperties<'_>, 
         put_short(name.as_bytes(), out);
         put_bytes(letter, bytes, out);
     }
+    let mut annotated: SmallVec<[&[u8]; 16]> = SmallVec::new();
     for (name, value) in named(sections.annotations) {
+        annotated.push(name);
         match name {
             b"x-cc" => put_header(b"CC", value, out),
             _ if name == BASIC_TYPE.as_bytes() || is_routing_annotation(name) => {}
@@ -218,18 +223,15 @@ pub(super) fn put_headers(sections: &Sections<'_>, ids: &MessageProperties<'_>, 
             _ => {}
         }
     }
+    // Searching the encoded map would decode it again for each of thousands of properties.
+    annotated.sort_unstable();
     for (name, value) in named(sections.application_properties) {
         // Routing would take these two headers for routing keys.
         let is_reserved = matches!(name, b"CC" | b"BCC");
-        if !(is_reserved || is_annotation(name) && sections.annotations.get(name).is_some()) {
+        if !(is_reserved || is_annotation(name) && annotated.binary_search(&name).is_ok()) {
             put_header(name, value, out);
         }
     }
-}
-
-fn named(map: Map<'_>) -> impl Iterator<Item = (&[u8], Value<'_>)> {
-    map.iter()
-        .filter_map(|(key, value)| Some((key.as_text()?, value)))
 }
 
 /// The headers for the annotations of a `modified` outcome.

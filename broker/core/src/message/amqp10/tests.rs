@@ -195,6 +195,26 @@ fn foreign_message_is_valid_despite_repeats_depth_and_a_false_type() {
 }
 
 #[test]
+fn annotation_hides_the_application_property_with_its_name() {
+    let (one, two) = (Value::Int(1), Value::Int(2));
+    let sections = [
+        map_section(
+            descriptor::MESSAGE_ANNOTATIONS,
+            &[("x-c", one), ("x-a", one)],
+        ),
+        map_section(
+            descriptor::APPLICATION_PROPERTIES,
+            &[("x-a", two), ("x-b", two), ("x-c", two)],
+        ),
+    ];
+    let message = stored(&sections.concat());
+    let parts = MessageParts::decode(&message).unwrap();
+    let headers = Properties::from_raw(parts.properties).headers().unwrap();
+    let names = Vec::from_iter(values::fields(headers).map(|it| it.0));
+    assert_eq!(names, ["x-c", "x-a", "x-b"].map(str::as_bytes));
+}
+
+#[test]
 fn invalid_messages_are_refused_with_the_cause() {
     let large = vec![b'a'; 100_000];
     let user = MessageProperties {

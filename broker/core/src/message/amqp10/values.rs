@@ -4,7 +4,7 @@ use std::io::Write as _;
 
 use bytes::BufMut as _;
 use smallvec::SmallVec;
-use warren_protocol::amqp10::{Items, Value, Writer};
+use warren_protocol::amqp10::{Items, Map, Value, Writer};
 use warren_protocol::{Table, Value as Header};
 
 /// Deeper tables become null. Otherwise a shovel could not decode the message that it receives.
@@ -77,15 +77,18 @@ fn put_value(value: Value<'_>, out: &mut Vec<u8>) {
         Value::Array(array) => put_array(array.iter(), out),
         Value::Map(map) => {
             out.put_u8(b'F');
-            let named = map
-                .iter()
-                .filter_map(|(key, value)| Some((key.as_text()?, value)));
             put_long(out, |out| {
-                named.for_each(|(name, value)| put_header(name, value, out));
+                named(map).for_each(|(name, value)| put_header(name, value, out));
             });
         }
         Value::Described(described) => put_value(described.value(), out),
     }
+}
+
+/// The entries whose keys are strings or symbols.
+pub(super) fn named(map: Map<'_>) -> impl Iterator<Item = (&[u8], Value<'_>)> {
+    map.iter()
+        .filter_map(|(key, value)| Some((key.as_text()?, value)))
 }
 
 fn put_array(items: Items<'_>, out: &mut Vec<u8>) {
