@@ -66,17 +66,9 @@ fn split_suffix(text: &str, separator: char) -> (&str, Option<&str>) {
 /// # Errors
 /// If an escape is incomplete, or the result is not UTF-8. The error does not quote the text.
 pub fn percent_decode(text: &str) -> Result<String, String> {
-    let (mut bytes, mut decoded) = (text.bytes(), Vec::new());
-    while let Some(byte) = bytes.next() {
-        let mut digit = || char::from(bytes.next()?).to_digit(16);
-        decoded.push(match byte {
-            b'%' => match (digit(), digit()) {
-                (Some(high), Some(low)) => (high << 4 | low) as u8,
-                _ => return Err("`%` in a URI needs two hexadecimal digits".to_owned()),
-            },
-            _ => byte,
-        });
-    }
+    let decoded = crate::percent::decode(text.as_bytes())
+        .ok_or("`%` in a URI needs two hexadecimal digits")?
+        .into_owned();
     String::from_utf8(decoded).map_err(|_| "the decoded URI is not valid UTF-8".to_owned())
 }
 

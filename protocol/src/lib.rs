@@ -1,8 +1,9 @@
-//! Encodes and decodes the AMQP 0-9-1 wire format, with RabbitMQ's extensions.
+//! Encodes and decodes the AMQP 0-9-1 wire format, with RabbitMQ's extensions. The modules
+//! [`amqp10`], [`mqtt`], [`stomp`] and [`websocket`] have the other protocols.
 //!
 //! Invariants:
-//! - The crate uses no I/O, clock, randomness or threads. Only [`websocket`] keeps state between
-//!   calls.
+//! - The crate uses no I/O, clock, randomness or threads. Only [`websocket`] and
+//!   [`amqp10::client`] keep the state of a connection.
 //! - Decoded values borrow from the input. Nothing is copied unless the caller asks for it.
 //! - No input causes a panic. Malformed input returns a [`DecodeError`] with its reply code.
 //! - Message properties and bodies are never re-encoded. They are passed and stored in wire form.
@@ -21,6 +22,7 @@ pub mod hot;
 pub mod limits;
 pub mod methods;
 pub mod mqtt;
+pub mod percent;
 pub mod preamble;
 pub mod properties;
 pub mod reply;

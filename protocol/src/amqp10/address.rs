@@ -2,6 +2,8 @@
 
 use std::borrow::Cow;
 
+use crate::percent::{decode, encode};
+
 pub const QUEUES: &str = "/queues/";
 pub const EXCHANGES: &str = "/exchanges/";
 
@@ -25,33 +27,4 @@ pub fn routing_key<'a>(address: &'a [u8], exchange: &[u8]) -> Option<Cow<'a, [u8
         .splitn(2, |it| *it == b'/');
     decode(names.next()?).filter(|it| **it == *exchange)?;
     decode(names.next()?)
-}
-
-pub fn encode(name: &[u8]) -> String {
-    let mut text = String::with_capacity(name.len());
-    for &byte in name {
-        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-            text.push(byte.into());
-        } else {
-            let digit = |it: u8| char::from(b"0123456789ABCDEF"[usize::from(it)]);
-            text.extend(['%', digit(byte >> 4), digit(byte & 15)]);
-        }
-    }
-    text
-}
-
-/// Returns `None` for an incomplete escape.
-pub fn decode(text: &[u8]) -> Option<Cow<'_, [u8]>> {
-    if !text.contains(&b'%') {
-        return Some(Cow::Borrowed(text));
-    }
-    let (mut bytes, mut name) = (text.iter(), Vec::with_capacity(text.len()));
-    while let Some(&byte) = bytes.next() {
-        let mut digit = || char::from(*bytes.next()?).to_digit(16);
-        name.push(match byte {
-            b'%' => (digit()? << 4 | digit()?) as u8,
-            _ => byte,
-        });
-    }
-    Some(Cow::Owned(name))
 }

@@ -15,7 +15,6 @@ pub const ILLEGAL_STATE: &str = "amqp:illegal-state";
 pub const FRAME_SIZE_TOO_SMALL: &str = "amqp:frame-size-too-small";
 pub const CONNECTION_FORCED: &str = "amqp:connection:forced";
 pub const FRAMING_ERROR: &str = "amqp:connection:framing-error";
-pub const WINDOW_VIOLATION: &str = "amqp:session:window-violation";
 pub const HANDLE_IN_USE: &str = "amqp:session:handle-in-use";
 pub const UNATTACHED_HANDLE: &str = "amqp:session:unattached-handle";
 pub const DETACH_FORCED: &str = "amqp:link:detach-forced";

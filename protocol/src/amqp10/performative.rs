@@ -10,10 +10,7 @@ use super::{
 pub mod settle_mode {
     pub const UNSETTLED: u8 = 0;
     pub const SETTLED: u8 = 1;
-    /// The default for senders.
-    pub const MIXED: u8 = 2;
-    /// The default for receivers.
-    pub const FIRST: u8 = 0;
+    /// The receiver settles only after the sender has settled.
     pub const SECOND: u8 = 1;
 }
 

@@ -1,12 +1,13 @@
 //! Parses both versions of RabbitMQ's address format.
 
 use std::borrow::Cow;
-use std::fmt::Write as _;
 
+use warren_protocol::amqp10::address::{EXCHANGES, QUEUES};
 use warren_protocol::client::percent_decode;
 
+use crate::definitions::limits::NAME_BYTES_MAX;
+
 pub(super) const MANAGEMENT: &str = "/management";
-pub(super) const NAME_BYTES_MAX: usize = 255;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Address<'a> {
@@ -19,10 +20,10 @@ pub(super) enum Address<'a> {
 
 impl<'a> Address<'a> {
     pub(super) fn parse_v2(text: &'a str) -> Option<Self> {
-        if let Some(queue) = text.strip_prefix("/queues/") {
+        if let Some(queue) = text.strip_prefix(QUEUES) {
             return decode(queue).filter(|it| !it.is_empty()).map(Self::Queue);
         }
-        let rest = text.strip_prefix("/exchanges/")?;
+        let rest = text.strip_prefix(EXCHANGES)?;
         let (exchange, key) = rest.split_once('/').unwrap_or((rest, ""));
         let exchange = decode(exchange).filter(|it| !it.is_empty() && it != "amq.default")?;
         Some(Self::Exchange(exchange, Some(decode(key)?)))
@@ -57,19 +58,4 @@ pub(super) fn decode(segment: &str) -> Option<Cow<'_, str>> {
         true => percent_decode(segment).ok()?.into(),
         false => segment.into(),
     })
-}
-
-pub(super) fn encode(name: &[u8]) -> String {
-    let mut text = String::new();
-    for &byte in name {
-        match byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-            true => text.push(byte.into()),
-            false => _ = write!(text, "%{byte:02X}"),
-        }
-    }
-    text
-}
-
-pub(super) fn of_queue(name: &[u8]) -> String {
-    format!("/queues/{}", encode(name))
 }

@@ -3,18 +3,20 @@
 use bytes::BytesMut;
 use warren_protocol::amqp10::{
     Attach, DeliveryState, Detach, Map, Role, Source, Symbol, Symbols, Target, TargetKind, Value,
-    condition, frame, settle_mode,
+    address, condition, frame, settle_mode,
 };
 
+use super::Amqp10Session;
+use super::address::MANAGEMENT;
 use super::consume::{Attaching, Consumer, Origin, Sender};
 use super::fault::Stop;
 use super::link::{Kind, Link, LinkState, delete_own_queue};
 use super::publish::{Destination, Receiver};
 use super::send::MemoryQueue;
 use super::session::Handle;
-use super::{Amqp10Session, address};
 use crate::auth::access::{Access, Resource};
 use crate::client::{Channel, Need, stream_filters};
+use crate::definitions::limits::NAME_BYTES_MAX;
 use crate::dispatch::reply_address::{self, ReplyAddress};
 use crate::endpoint::consumer::Subscription;
 use crate::endpoint::context::StepContext;
@@ -35,7 +37,7 @@ const UNTIL_DETACH: Option<Symbol<'_>> = Some(Symbol("link-detach"));
 /// The encoded properties of a management link.
 const PAIRED: &[u8] = b"\xc1\x0a\x02\xa3\x06paired\x41";
 /// The most bytes that a link's name may have.
-const NAME_BYTES_MAX: usize = 2048;
+const LINK_NAME_BYTES_MAX: usize = 2048;
 
 impl Amqp10Session {
     pub(super) fn take_attach(
@@ -136,7 +138,7 @@ impl Amqp10Session {
             (attach.initial_delivery_count.unwrap_or(0), true);
         match &destination {
             Destination::Queue { name, .. } if target.dynamic => {
-                state.address = address::of_queue(name).into();
+                state.address = address::queue(name).into();
                 target.address = Some(&state.address);
                 (target.expiry_policy, target.capabilities) = (UNTIL_DETACH, TEMPORARY);
             }
@@ -146,7 +148,7 @@ impl Amqp10Session {
         let answer = Attach {
             source: attach.source,
             target: Some(TargetKind::Node(target)),
-            max_message_size: Some(self.client.endpoint.options.max_message_size),
+            max_message_size: Some(receiver.size_max(&self.client) as u64),
             properties: Map::parse(PAIRED).filter(|_| !receiver.is_publisher()),
             ..answer_to(attach)
         };
@@ -163,7 +165,7 @@ impl Amqp10Session {
         let missing = || Stop::link(condition::NOT_FOUND, "the link has no source");
         let asked = attach.source.ok_or_else(missing)?;
         let is_volatile = asked.dynamic && asked.capabilities.contains(VOLATILE);
-        if !is_volatile && asked.address != Some(address::MANAGEMENT) {
+        if !is_volatile && asked.address != Some(MANAGEMENT) {
             let consumer = self.open_consumer(state, attach, &asked, cx)?;
             return Ok(Sender::new(
                 Origin::Queue(consumer),
@@ -175,7 +177,7 @@ impl Amqp10Session {
             return Err(Stop::link(condition::INVALID_FIELD, text));
         }
         let (mut queue, mut source) = (MemoryQueue::default(), Source::default());
-        state.address = address::MANAGEMENT.into();
+        state.address = MANAGEMENT.into();
         if is_volatile {
             let (endpoint, version) =
                 (&mut self.client.endpoint, cx.env.topology.cluster_version());
@@ -186,7 +188,7 @@ impl Amqp10Session {
             };
             queue.reply_nonce = Some(own.within(endpoint.vhost_name(), version).nonce);
             self.client.wire.replies_changed = true;
-            state.address = address::of_queue(reply_address::address_text(own).as_bytes()).into();
+            state.address = address::queue(reply_address::address_text(own).as_bytes()).into();
             (source.dynamic, source.expiry_policy) = (true, UNTIL_DETACH);
             source.capabilities = Symbols::of(&[VOLATILE]);
         }
@@ -231,7 +233,7 @@ impl Amqp10Session {
         };
         state.address = asked.address.unwrap_or_default().into();
         if asked.dynamic {
-            state.address = address::of_queue(&name).into();
+            state.address = address::queue(&name).into();
             (source.expiry_policy, source.capabilities) = (UNTIL_DETACH, TEMPORARY);
         }
         source.address = Some(&state.address);
@@ -306,7 +308,7 @@ fn subscription(attach: &Attach<'_>) -> Subscription {
     let priority = attach
         .properties
         .and_then(|it| it.get("rabbitmq:priority")?.as_i64());
-    let tag = &attach.name[..attach.name.floor_char_boundary(address::NAME_BYTES_MAX)];
+    let tag = &attach.name[..attach.name.floor_char_boundary(NAME_BYTES_MAX)];
     Subscription {
         tag: short(if tag.is_empty() { "link" } else { tag }.as_bytes()),
         auto_ack: attach.snd_settle_mode == Some(settle_mode::SETTLED),
@@ -325,8 +327,8 @@ fn check_supported(attach: &Attach<'_>) -> Result<(), Stop> {
         "Link recovery not supported"
     } else if attach.rcv_settle_mode == Some(settle_mode::SECOND) {
         "rcv-settle-mode second not supported"
-    } else if attach.name.len() > NAME_BYTES_MAX {
-        let text = format!("the link's name is longer than {NAME_BYTES_MAX} bytes");
+    } else if attach.name.len() > LINK_NAME_BYTES_MAX {
+        let text = format!("the link's name is longer than {LINK_NAME_BYTES_MAX} bytes");
         return Err(Stop::link(condition::INVALID_FIELD, text));
     } else {
         return Ok(());

@@ -1,27 +1,24 @@
-//! Links on which the client sends: transfers, their outcomes, and the client's credit.
+//! Links on which the client sends: their transfers and their credit.
 //!
-//! Invariants:
-//! - `accepted` is sent only for a message that all its queues have stored (rule 11);
-//! - a full queue stops the credit of its own links, and never pauses the connection.
+//! Invariant: a full queue stops the credit of its own links, and never pauses the connection.
 
 use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::BytesMut;
 use warren_protocol::Properties;
-use warren_protocol::amqp10::{
-    DeliveryState, Disposition, Error, Rejected, Role, Sections, Transfer, condition, frame,
-};
+use warren_protocol::amqp10::{DeliveryState, Sections, Transfer, condition};
 
-use super::address::{Address, NAME_BYTES_MAX};
+use super::address::Address;
 use super::fault::{Fault, Stop};
 use super::link::{Link, LinkState};
 use super::management::{Pending, REQUEST_BYTES_MAX};
+use super::outcomes::{rejected, write_disposition};
 use super::session::Session;
 use super::{Amqp10Session, Shared};
 use crate::client::Client;
+use crate::definitions::limits::NAME_BYTES_MAX;
 use crate::endpoint::context::StepContext;
 use crate::endpoint::producer::Publish;
-use crate::endpoint::producer::confirms::{Confirm, Range};
 use crate::exception::Exception;
 use crate::message::amqp10::Buffers;
 
@@ -33,7 +30,6 @@ const CREDIT_MAX: u32 = 4096;
 const MESSAGE_BYTES_MIN: usize = 256;
 /// The bytes that all connections of a node together may publish during an alarm.
 pub(super) const NODE_ALARM_BYTES_MAX: usize = 32 << 20;
-const REFUSED: &str = "a queue is full or unavailable";
 
 pub(super) enum Destination {
     /// `checked` is the serial number of the last topology that was seen to have the queue.
@@ -65,13 +61,6 @@ pub(super) struct Receiver {
 struct Delivery {
     id: u32,
     is_settled: bool,
-}
-
-/// The outcome of consecutive deliveries of a session.
-pub(super) struct Outcomes {
-    session: u16,
-    ids: Range,
-    confirm: Confirm,
 }
 
 impl Receiver {
@@ -149,13 +138,19 @@ impl Receiver {
         Ok(Delivery { id, is_settled })
     }
 
+    /// The largest message that the link accepts, in bytes.
+    #[inline]
+    pub(super) fn size_max(&self, client: &Client<Shared>) -> usize {
+        match self.is_publisher() {
+            true => client.endpoint.options.max_message_size as usize,
+            false => REQUEST_BYTES_MAX,
+        }
+    }
+
     /// Checks the size of the message with this frame. Returns the limit.
     #[inline]
     fn check_size(&self, payload: &[u8], client: &Client<Shared>) -> Result<usize, Stop> {
-        let max = match self.is_publisher() {
-            true => client.endpoint.options.max_message_size as usize,
-            false => REQUEST_BYTES_MAX,
-        };
+        let max = self.size_max(client);
         let size = payload.len() + self.partial.as_ref().map_or(0, |it| it.1.len());
         if size > max {
             let text = format!("message size ({size} bytes) exceeds the maximum ({max} bytes)");
@@ -379,75 +374,12 @@ impl Amqp10Session {
         state.use_credit(1);
         Ok(())
     }
-
-    /// Writes the known outcomes of all due links. Consecutive deliveries share a frame, even if
-    /// they belong to different links.
-    pub(super) fn write_all_outcomes(&mut self) {
-        let all = &mut self.scratch.outcomes;
-        for at in 0..self.links.due.len() {
-            if let Some(Link { state, .. }) = self.links.get_mut(self.links.due[at]) {
-                while let Some((ids, confirm)) = state.channel.confirms.pop() {
-                    all.push(Outcomes {
-                        session: state.session,
-                        ids,
-                        confirm,
-                    });
-                }
-            }
-        }
-        all.sort_unstable_by_key(|it| (it.session, it.ids));
-        all.dedup_by(|next, run| {
-            let continues = (next.session, next.ids.first, next.confirm)
-                == (run.session, run.ids.end, run.confirm);
-            if continues {
-                run.ids.end = next.ids.end;
-            }
-            continues
-        });
-        for Outcomes {
-            session,
-            ids,
-            confirm,
-        } in all.drain(..)
-        {
-            let state = match confirm {
-                Confirm::Stored => DeliveryState::Accepted,
-                Confirm::Unroutable => DeliveryState::Released,
-                Confirm::Refused => {
-                    rejected(Error::new(condition::RESOURCE_LIMIT_EXCEEDED, REFUSED))
-                }
-            };
-            let ids = (ids.first as u32, (ids.end - 1) as u32);
-            write_disposition(session, ids, state, self.client.out());
-        }
-    }
 }
 
 /// A link without a target survives a bad address, because its other messages go elsewhere.
 fn keeps_link(receiver: &Receiver, fault: &Fault) -> bool {
     matches!(receiver.destination, Destination::Anonymous)
         && fault.condition != condition::UNAUTHORIZED_ACCESS
-}
-
-fn rejected(error: Error<'_>) -> DeliveryState<'_> {
-    DeliveryState::Rejected(Rejected { error: Some(error) })
-}
-
-fn write_disposition(
-    session: u16,
-    (first, last): (u32, u32),
-    state: DeliveryState<'_>,
-    out: &mut BytesMut,
-) {
-    let disposition = Disposition {
-        role: Role::Receiver,
-        first,
-        last: (last != first).then_some(last),
-        settled: true,
-        state: Some(state),
-        batchable: false,
-    };
-    frame::encode(out, session, &disposition);
 }
 
 /// RabbitMQ's Python client puts the null body of a `GET` or `DELETE` before the properties, which

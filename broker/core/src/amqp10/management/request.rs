@@ -4,7 +4,8 @@ use warren_protocol::FieldTable;
 use warren_protocol::amqp10::{Map, Value};
 
 use super::table;
-use crate::amqp10::address::{self, NAME_BYTES_MAX};
+use crate::amqp10::address;
+use crate::definitions::limits::NAME_BYTES_MAX;
 use crate::definitions::{Bind, DeclareExchange, DeclareQueue, DestinationKind, ExchangeKind};
 use crate::operations::Operation;
 

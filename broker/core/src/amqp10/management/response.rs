@@ -4,9 +4,9 @@ use bytes::{Bytes, BytesMut};
 use sha2::{Digest as _, Sha256};
 use warren_protocol::FieldTable;
 use warren_protocol::amqp10::{Writer, descriptor};
+use warren_protocol::percent::encode;
 
 use super::table;
-use crate::amqp10::address::encode;
 use crate::definitions::{Bind, DestinationKind, QueueRow};
 
 pub(super) struct Response {
@@ -22,7 +22,7 @@ pub(super) struct QueueInfo<'a> {
     pub(super) durable: bool,
     pub(super) messages: u64,
     pub(super) consumers: u32,
-    /// The names of the queue's nodes, the leader first.
+    /// The names of the queue's nodes, the preferred leader first.
     pub(super) replicas: Vec<String>,
 }
 

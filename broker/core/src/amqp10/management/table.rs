@@ -1,5 +1,6 @@
 //! Converts between maps and field tables, for the arguments of declarations and for the
-//! properties of connections. Unlike a message's headers, these keep their nested values.
+//! properties of connections. Unlike in a message's headers, binary values stay binary, and a type
+//! without a counterpart is not converted to text.
 
 use warren_protocol::amqp10::{Items, Map, Value, Writer};
 use warren_protocol::{FieldTable, FieldValue, ShortString};

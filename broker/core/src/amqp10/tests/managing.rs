@@ -110,3 +110,24 @@ fn exclusive_queue_is_reported_with_the_requested_durability() {
         assert_eq!(fields.get("durable"), Some(Value::Bool(durable)));
     }
 }
+
+#[test]
+fn management_link_announces_the_size_limit_of_requests() {
+    let (mut rig, mut out) = (Rig::new(), BytesMut::new());
+    let target = Some(TargetKind::Node(Target {
+        address: Some("/management"),
+        ..Target::default()
+    }));
+    let attach = Attach {
+        target,
+        ..Attach::default()
+    };
+    frame::encode(&mut out, 0, &attach);
+    rig.world.bytes(rig.client, &out);
+    let input = rig.world.raw(rig.client);
+    let (first, _) = frame::parse(&input, 512).unwrap().unwrap();
+    let (Performative::Attach(answer), _) = Performative::parse(first.body).unwrap() else {
+        panic!("not an attach")
+    };
+    assert_eq!(answer.max_message_size, Some(128 * 1024));
+}
