@@ -30,6 +30,7 @@ pub(crate) const TESTS: crate::Tests = crate::Tests {
         amqp10::bare_message_survives_delay_dead_lettering_stream_shovel_and_restore,
     ],
     long: crate::tests![
+        amqp10::each_incremental_backup_restores_its_own_annotations,
         backup_under_load_restores_every_message_on_one_node_and_on_five,
         restored_messages_keep_their_properties_expiry_and_delay,
         corrupt_pack_wrong_key_and_failed_backup_are_reported_and_lose_nothing,

@@ -1,8 +1,9 @@
 //! Tests that an AMQP 1.0 message keeps its bytes on every path through the broker.
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 use tokio::runtime::Runtime;
+use warren_protocol::amqp10::{DeliveryState, Map, Modified, Writer};
 
 use super::{back_up, node};
 use crate::Context;
@@ -85,4 +86,50 @@ pub(crate) fn bare_message_survives_delay_dead_lettering_stream_shovel_and_resto
         .expect((0..MESSAGES).step_by(2))
         .context("the stream")?;
     running.stop()
+}
+
+fn annotate(address: &str, value: &str) -> Result<()> {
+    let map = Writer::collect(|writer| {
+        writer.map(|map| _ = map.symbol("x-opt-reason").string(value));
+    });
+    let mut client = Client::receiver(address, "/queues/work", 1, &[])?;
+    client.await_message()?;
+    client.dispose(DeliveryState::Modified(Modified {
+        delivery_failed: false,
+        undeliverable_here: false,
+        message_annotations: Map::parse(&map),
+    }))?;
+    // The redelivery shows that the annotation is logged.
+    client.await_message().map(drop)
+}
+
+pub(crate) fn each_incremental_backup_restores_its_own_annotations(
+    context: &Context,
+    runtime: &Runtime,
+) -> Result<()> {
+    let backups = Folder::new("annotation-backups")?;
+    let source = node(context, "annotation-source", &backups)?;
+    let (running, address) = (source.start()?, source.address("amqp"));
+    Site::of(runtime, &source, "%2F")?.declare("work")?;
+    Client::sender(&address, "/queues/work")?.publish(b"", 1)?;
+    back_up(&source)?;
+    let mut saved = Vec::new();
+    for value in ["first-reason", "second-reason"] {
+        annotate(&address, value)?;
+        saved.push((back_up(&source)?.0, value));
+    }
+    let (_, unchanged) = back_up(&source)?;
+    ensure!(unchanged["added_bytes"] == 0, "{unchanged}");
+    running.stop()?;
+
+    for (name, value) in saved {
+        let target = node(context, value, &backups)?;
+        let (running, address) = (target.start()?, target.address("amqp"));
+        done(&target, &["backup", "restore", &name])?;
+        let message = Client::receiver(&address, "/queues/work", 1, &[])?.await_message()?;
+        let text = String::from_utf8_lossy(&message);
+        ensure!(text.contains(value), "{value} is missing in {text:?}");
+        running.stop()?;
+    }
+    Ok(())
 }

@@ -160,6 +160,10 @@ impl Client {
         Ok(message)
     }
 
+    pub(crate) fn await_message(&mut self) -> Result<Vec<u8>> {
+        await_some(|| self.poll())
+    }
+
     /// Settles the last result of [`Self::poll`].
     pub(crate) fn dispose(&mut self, outcome: DeliveryState<'_>) -> Result<()> {
         client::settle((self.last_id, self.last_id), outcome, &mut self.out);
@@ -183,7 +187,7 @@ impl Client {
     /// Fails unless the [`bare_message`] of each number comes next, byte for byte.
     pub(crate) fn expect(&mut self, numbers: impl Iterator<Item = u32>) -> Result<()> {
         for number in numbers {
-            let message = await_some(|| self.poll())?;
+            let message = self.await_message()?;
             let sections = Sections::scan(&message)?;
             let (found, head) = (
                 [sections.bare_head, sections.body].concat(),

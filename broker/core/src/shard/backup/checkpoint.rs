@@ -14,6 +14,7 @@ use super::BackupState;
 use crate::ids::QueueId;
 use crate::shard::checkpoint::{BACKUP_CHUNK, read_references};
 use crate::shard::effect::Effect;
+use crate::shard::queue::annotations::Annotations;
 use crate::shard::queue::blocks::{Block, Blocks};
 use crate::shard::queue::reference::MessageRef;
 
@@ -24,6 +25,8 @@ const HISTORY: u8 = 2;
 const ENDS: u8 = 3;
 const RESTORED: u8 = 4;
 const REMOVED: u8 = 5;
+/// Messages have annotations only from cluster version 4, so no older node reads this record.
+const ANNOTATIONS: u8 = 6;
 
 const CHUNK_BYTES: usize = 32 << 10;
 
@@ -41,6 +44,21 @@ fn write_records<const N: usize>(
         let mut chunk = new_chunk(kind);
         let numbers = records.by_ref().take(CHUNK_BYTES / (8 * N)).flatten();
         numbers.for_each(|number| chunk.put_u64_le(number));
+        emit(&chunk);
+    }
+}
+
+fn write_annotations(queue: QueueId, table: &Annotations, emit: &mut dyn FnMut(&[u8])) {
+    let mut records = table.iter().peekable();
+    while records.peek().is_some() {
+        let mut chunk = new_chunk(ANNOTATIONS);
+        // One record can fill the other half.
+        while let Some((id, headers)) = records.next_if(|_| chunk.len() < CHUNK_BYTES / 2) {
+            chunk.put_u64_le(queue.0);
+            chunk.put_u64_le(id);
+            chunk.put_u32_le(headers.len() as u32);
+            chunk.put_slice(headers);
+        }
         emit(&chunk);
     }
 }
@@ -102,19 +120,27 @@ impl BackupState {
         self.write_small_parts(&mut |chunk| out.chunk(chunk));
         let first = self.all_removed().next().map(|(queue, _)| (*queue, 0));
         self.saving = first;
+        let annotations = self.snapshot.as_ref().map(|it| it.annotations.clone());
+        self.saving_annotations = annotations.unwrap_or_default();
     }
 
-    /// Writes about `budget` bytes. Returns false if there was nothing left to write.
+    /// Writes about `budget` bytes. Returns true if another step must follow.
     pub(in crate::shard) fn checkpoint_step(
         &mut self,
         (epoch, budget): (u32, usize),
         out: &mut dyn CheckpointWriter,
     ) -> bool {
+        let end = out.written() + budget as u64;
+        while let Some((queue, table)) = self.saving_annotations.pop_first() {
+            write_annotations(queue, &table, &mut |chunk| out.chunk(chunk));
+            if out.written() >= end {
+                return true;
+            }
+        }
         let (Some((first, number)), Some(snapshot)) = (self.saving.take(), &mut self.snapshot)
         else {
             return false;
         };
-        let end = out.written() + budget as u64;
         for (&queue, removed) in snapshot.removed.range_mut(first..) {
             for block in removed.blocks_from(if queue == first { number } else { 0 }) {
                 save_block(queue, block, epoch, out);
@@ -129,6 +155,7 @@ impl BackupState {
 
     pub(in crate::shard) fn checkpoint_abort(&mut self) {
         self.saving = None;
+        self.saving_annotations.clear();
     }
 
     /// Reads a chunk, without its first bytes [`BACKUP_CHUNK`].
@@ -152,6 +179,11 @@ impl BackupState {
                 ENDS => {
                     let snapshot = self.snapshot.get_or_insert_default();
                     snapshot.ends.insert(QueueId(first), reader.u64()?);
+                }
+                ANNOTATIONS => {
+                    let (id, len) = (reader.u64()?, reader.u32()? as usize);
+                    let snapshot = self.snapshot.get_or_insert_default();
+                    snapshot.annotate(QueueId(first), id, reader.take(len)?);
                 }
                 REMOVED => {
                     let (number, messages) = read_references(&mut reader)?;
@@ -179,6 +211,9 @@ impl BackupState {
     /// Appends the backup state in the canonical form of [`crate::shard::Shard::dump`].
     pub(in crate::shard) fn dump(&self, out: &mut Vec<u8>) {
         self.write_small_parts(&mut |chunk| out.extend_from_slice(chunk));
+        for (queue, table) in self.snapshot.iter().flat_map(|it| &it.annotations) {
+            write_annotations(*queue, table, &mut |chunk| out.extend_from_slice(chunk));
+        }
         for (queue, removed) in self.all_removed() {
             for (id, message) in removed.range(0..=u64::MAX) {
                 out.put_u64_le(queue.0);

@@ -6,6 +6,7 @@
 //!
 //! Invariants:
 //! - A message id has one reference: in its queue, or in the snapshot after its removal.
+//! - A message is saved with the annotations that it had at the cut, or at its earlier removal.
 //! - The snapshot is replicated, so a backup continues under a new leader.
 //! - The leader releases a snapshot that is not queried, or that occupies space on a full disk.
 
@@ -18,6 +19,7 @@ pub(super) mod wire;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Range, RangeInclusive};
+use std::sync::Arc;
 
 use warren_cluster_core::broken;
 use warren_cluster_core::ids::{BodyLocation, Time};
@@ -26,6 +28,7 @@ use warren_cluster_core::machine::{Bodies, Context, LiveRef};
 use super::Shard;
 use super::effect::Effect;
 use super::queue::Queue;
+use super::queue::annotations::Annotations;
 use super::queue::blocks::{BLOCK_IDS, Blocks};
 use super::queue::reference::MessageRef;
 use crate::ids::QueueId;
@@ -55,6 +58,8 @@ pub(super) struct BackupState {
     restored: BTreeMap<(QueueId, u64), u64>,
     /// The next queue and block of `removed` that the running checkpoint has to write.
     saving: Option<(QueueId, u64)>,
+    /// The snapshot's annotations that the running checkpoint has to write, as of its beginning.
+    saving_annotations: BTreeMap<QueueId, Arc<Annotations>>,
     /// The number of removed messages that the checkpoint being read must contain.
     expected: u64,
 }
@@ -69,6 +74,8 @@ struct Snapshot {
     ends: BTreeMap<QueueId, u64>,
     /// Messages that have left their queues. A dead message is marked as routed.
     removed: BTreeMap<QueueId, Blocks<MessageRef>>,
+    /// The annotations of removed messages. The cut adds those of all other messages.
+    annotations: BTreeMap<QueueId, Arc<Annotations>>,
 }
 
 /// The messages of a queue that are about to be removed.
@@ -121,6 +128,7 @@ impl BackupState {
             return;
         }
         let found = messages.range(ids).take_while(|(id, _)| *id < end);
+        let annotations = queue.annotation_table().filter(|_| snapshot.cut.is_none());
         let mut checked_block = None;
         for (id, message) in found.filter(|it| leaving != Leaving::Unrouted || !it.1.is_routed()) {
             let removed = snapshot.removed.entry(queue.id).or_default();
@@ -133,6 +141,9 @@ impl BackupState {
                 message.set_routed();
             }
             removed.insert(id, message, epoch);
+            if let Some(headers) = annotations.and_then(|it| it.get(id)) {
+                snapshot.annotate(queue.id, id, headers);
+            }
             context
                 .bodies
                 .retain(queue.id.0, id, message.place, message.len);
@@ -158,6 +169,10 @@ impl BackupState {
 
     fn removed(&self, queue: QueueId) -> Option<&Blocks<MessageRef>> {
         self.snapshot.as_ref()?.removed.get(&queue)
+    }
+
+    fn annotations(&self, queue: QueueId, id: u64) -> Option<&[u8]> {
+        self.snapshot.as_ref()?.annotations.get(&queue)?.get(id)
     }
 
     fn all_removed(&self) -> impl Iterator<Item = (&QueueId, &Blocks<MessageRef>)> {
@@ -190,6 +205,10 @@ impl BackupState {
 }
 
 impl Snapshot {
+    fn annotate(&mut self, queue: QueueId, id: u64, headers: &[u8]) {
+        Arc::make_mut(self.annotations.entry(queue).or_default()).set(id, headers);
+    }
+
     fn end_of(&self, queue: QueueId) -> u64 {
         match self.cut {
             Some(_) => self.ends.get(&queue).copied().unwrap_or(0),
@@ -258,6 +277,13 @@ impl Shard {
         let removed = snapshot.removed.keys().map(|queue| (*queue, u64::MAX));
         snapshot.ends = removed.collect();
         for queue in self.slots.iter().map(|slot| &slot.queue) {
+            if let Some(table) = queue.annotation_table()
+                && let Some(of_removed) = snapshot.annotations.insert(queue.id, Arc::clone(table))
+            {
+                for (id, headers) in of_removed.iter() {
+                    snapshot.annotate(queue.id, id, headers);
+                }
+            }
             let has_messages = queue.messages.len() > 0 || queue.dead().is_some();
             if let Some(stream) = queue.stream().filter(|it| it.len() > 0) {
                 snapshot.ends.insert(queue.id, stream.next + 1);

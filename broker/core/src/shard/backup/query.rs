@@ -71,6 +71,8 @@ pub struct Run {
     pub delivery_count: u16,
     /// The reason for dead-lettering, if the messages are pending dead letters.
     pub death: Option<DeathReason>,
+    /// A digest of the annotations that consumers have added to each message.
+    pub annotations: Option<u64>,
 }
 
 /// The state of a queued message, apart from its bytes and its delivery count.

@@ -3,6 +3,7 @@
 //! Invariant: each query examines a bounded number of messages.
 
 use bytes::Bytes;
+use sha2::{Digest as _, Sha256};
 use warren_cluster_core::ids::{Instant, Time};
 use warren_cluster_core::machine::Context;
 
@@ -14,6 +15,7 @@ use crate::ids::{QueueId, SessionId, Token};
 use crate::shard::Shard;
 use crate::shard::effect::{DeathReason, Effect, Reply};
 use crate::shard::leader::answer;
+use crate::shard::queue::annotations::with_headers;
 use crate::shard::queue::stream::Stream;
 use crate::shard::stream;
 
@@ -22,6 +24,11 @@ pub const LEASE_MILLIS: u64 = 60_000;
 const INDEX_MESSAGES: usize = 16_384;
 /// The cost of looking up a queue, in listed messages.
 const QUEUE_COST: usize = 8;
+/// Hashing this many bytes of annotations counts as listing one message.
+const HASHED_BYTES: usize = 16;
+/// A snapshot is released if it collects more annotations of removed messages while it waits for
+/// its cut. It collects none afterwards.
+const UNCUT_ANNOTATION_BYTES_MAX: usize = 32 << 20;
 pub(in crate::shard) const READ_MESSAGES: usize = 4096;
 pub(in crate::shard) const READ_BYTES: usize = 1 << 20;
 
@@ -103,7 +110,13 @@ impl Shard {
             .is_some_and(|it| it.has_retention());
         let keeps_messages = delays_retention || !snapshot.removed.is_empty();
         let blocks_space = context.allowance.is_some() && keeps_messages;
-        if end.take_if(|end| *end <= now || blocks_space).is_some() {
+        let sizes = snapshot.annotations.values().map(|it| it.bytes());
+        let is_too_large =
+            snapshot.cut.is_none() && sizes.sum::<usize>() > UNCUT_ANNOTATION_BYTES_MAX;
+        if end
+            .take_if(|end| *end <= now || blocks_space || is_too_large)
+            .is_some()
+        {
             let write = |out: &mut _| encode_step(out, Step::Release, *backup);
             context.proposals.push(write);
             context.urgent = true;
@@ -176,6 +189,7 @@ impl Shard {
                     ids: IdRange { queue, first, last },
                     delivery_count: 0,
                     death: None,
+                    annotations: None,
                 });
             }
             let entries = self.entries(queue, first..=u64::MAX);
@@ -184,12 +198,15 @@ impl Shard {
                     let next = Some((queue, entry.id));
                     return Response::Index { runs, next };
                 }
-                remaining -= 1;
+                let annotations = self.backup.annotations(queue, entry.id);
+                let cost = 1 + annotations.map_or(0, |it| it.len() / HASHED_BYTES);
+                remaining = remaining.saturating_sub(cost);
                 let (first, last) = (entry.id, entry.id);
                 let run = Run {
                     ids: IdRange { queue, first, last },
                     delivery_count: entry.message.delivery_count,
                     death: entry.state(cut).death,
+                    annotations: annotations.map(digest),
                 };
                 match runs.last_mut().filter(|it| it.continues_with(&run)) {
                     Some(previous) => previous.ids.last = last,
@@ -229,8 +246,8 @@ impl Shard {
                 // The disk reads the next part while this one is being sent.
                 return (!found.is_empty()).then_some(Response::Messages(found));
             }
-            let message = match self.slots.get(queue) {
-                Some(slot) => message.map(|it| slot.queue.annotated(entry.id, it)),
+            let message = match self.backup.annotations(queue, entry.id) {
+                Some(headers) => message.map(|it| with_headers(&it, headers)),
                 None => message,
             };
             bytes += message.as_ref().map_or(len as usize, Bytes::len);
@@ -245,9 +262,15 @@ impl Shard {
     }
 }
 
+fn digest(annotations: &[u8]) -> u64 {
+    let hash = Sha256::digest(annotations);
+    u64::from_le_bytes(std::array::from_fn(|at| hash[at]))
+}
+
 impl Run {
     fn continues_with(&self, next: &Self) -> bool {
         (self.ids.queue, self.ids.last + 1) == (next.ids.queue, next.ids.first)
             && (self.delivery_count, self.death) == (next.delivery_count, next.death)
+            && self.annotations == next.annotations
     }
 }

@@ -10,6 +10,10 @@ use super::command::read_state;
 use super::{IdRange, MessageState, Query, QueueContents, Response, Run, SavedMessage};
 use crate::ids::QueueId;
 
+/// A flag beside a run's death code, which says that a digest follows. Messages have annotations
+/// only from cluster version 4, so no older node receives it.
+const ANNOTATED: u8 = 0x80;
+
 fn put_numbers(numbers: &[u64], out: &mut impl BufMut) {
     numbers.iter().for_each(|number| out.put_u64_le(*number));
 }
@@ -101,7 +105,9 @@ pub(in crate::shard) fn put_response(response: &Response, buffer: &mut SendBuffe
             put_list(runs, out, |run, out| {
                 put_range(&run.ids, out);
                 out.put_u16_le(run.delivery_count);
-                out.put_u8(MessageState::death_code(run.death));
+                let flag = u8::from(run.annotations.is_some()) * ANNOTATED;
+                out.put_u8(MessageState::death_code(run.death) | flag);
+                put_numbers(run.annotations.as_slice(), out);
             });
             put_list(next.as_slice(), out, |it, out| {
                 put_numbers(&[it.0.0, it.1], out);
@@ -147,10 +153,12 @@ pub(in crate::shard) fn response(
         },
         3 => Response::Index {
             runs: list(reader, |reader| {
+                let (ids, delivery_count, flags) = (range(reader)?, reader.u16()?, reader.u8()?);
                 Ok(Run {
-                    ids: range(reader)?,
-                    delivery_count: reader.u16()?,
-                    death: MessageState::death_of(reader.u8()?),
+                    ids,
+                    delivery_count,
+                    death: MessageState::death_of(flags),
+                    annotations: (flags & ANNOTATED != 0).then(|| reader.u64()).transpose()?,
                 })
             })?,
             next: list(reader, position)?.pop(),

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use warren_protocol::{FieldTable, Properties, Table};
@@ -20,11 +21,33 @@ const QUEUE_BYTES_MAX: usize = 4 << 20;
 /// The memory of an entry in addition to its headers.
 const ENTRY_BYTES: usize = 48;
 
+/// A queue shares its table with a backup's snapshot, and copies it before the next change.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Annotations {
+pub(crate) struct Annotations {
     /// The entries of a field table for each message id.
     headers: BTreeMap<u64, Box<[u8]>>,
     bytes: usize,
+}
+
+impl Annotations {
+    pub(crate) fn get(&self, id: u64) -> Option<&[u8]> {
+        self.headers.get(&id).map(|it| &**it)
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (u64, &[u8])> {
+        self.headers.iter().map(|(id, headers)| (*id, &**headers))
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(crate) fn set(&mut self, id: u64, headers: &[u8]) {
+        self.bytes += headers.len() + ENTRY_BYTES;
+        if let Some(before) = self.headers.insert(id, headers.into()) {
+            self.bytes -= before.len() + ENTRY_BYTES;
+        }
+    }
 }
 
 fn merged(known: Table<'_>, added: &[u8]) -> FieldTable {
@@ -42,22 +65,18 @@ fn merged(known: Table<'_>, added: &[u8]) -> FieldTable {
 
 impl Queue {
     #[inline]
-    fn annotation_table(&self) -> Option<&Annotations> {
-        self.extras.as_ref()?.annotations.as_deref()
+    pub(crate) fn annotation_table(&self) -> Option<&Arc<Annotations>> {
+        self.extras.as_ref()?.annotations.as_ref()
     }
 
     pub(crate) fn annotations(&self) -> impl Iterator<Item = (u64, &[u8])> {
-        let all = self
-            .annotation_table()
-            .into_iter()
-            .flat_map(|it| &it.headers);
-        all.map(|(id, headers)| (*id, &**headers))
+        self.annotation_table().into_iter().flat_map(|it| it.iter())
     }
 
     /// Adds or replaces headers of a live message. Returns false if a limit prevents that.
     pub(crate) fn annotate(&mut self, id: u64, added: &[u8]) -> bool {
         let table = self.annotation_table();
-        let known = table.and_then(|it| it.headers.get(&id)).map(|it| &**it);
+        let known = table.and_then(|it| it.get(id));
         let others = table.map_or(0, |it| it.bytes) - known.map_or(0, |it| it.len() + ENTRY_BYTES);
         let headers = merged(Table::from_raw(known.unwrap_or_default()), added).to_bytes();
         let fits =
@@ -74,16 +93,13 @@ impl Queue {
             .get_or_insert_default()
             .annotations
             .get_or_insert_default();
-        table.bytes += headers.len() + ENTRY_BYTES;
-        if let Some(before) = table.headers.insert(id, headers.into()) {
-            table.bytes -= before.len() + ENTRY_BYTES;
-        }
+        Arc::make_mut(table).set(id, headers);
     }
 
     /// The encoded message with the headers that consumers have added.
     #[inline]
     pub(crate) fn annotated(&self, id: u64, message: Bytes) -> Bytes {
-        match self.annotation_table().and_then(|it| it.headers.get(&id)) {
+        match self.annotation_table().and_then(|it| it.get(id)) {
             None => message,
             Some(added) => with_headers(&message, added),
         }
@@ -99,19 +115,20 @@ impl Queue {
 
     #[cold]
     fn prune_annotations(&mut self, ids: RangeInclusive<u64>) {
-        let Some(mut table) = self.extras.as_mut().and_then(|it| it.annotations.take()) else {
+        let Some(mut shared) = self.extras.as_mut().and_then(|it| it.annotations.take()) else {
             return;
         };
+        let table = Arc::make_mut(&mut shared);
         let removed = table
             .headers
             .extract_if(ids, |id, _| self.all(*id..=*id).next().is_none());
         table.bytes -= removed.map(|it| it.1.len() + ENTRY_BYTES).sum::<usize>();
-        self.change_extras(|extras| extras.annotations = (table.bytes > 0).then_some(table));
+        self.change_extras(|extras| extras.annotations = (shared.bytes > 0).then_some(shared));
     }
 }
 
 #[cold]
-fn with_headers(message: &[u8], added: &[u8]) -> Bytes {
+pub(crate) fn with_headers(message: &[u8], added: &[u8]) -> Bytes {
     let parts = MessageParts::decode(message).unwrap_or_default();
     let stored = Properties::from_raw(parts.properties);
     let headers = merged(stored.headers().unwrap_or_default(), added);

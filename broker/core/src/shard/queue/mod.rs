@@ -149,7 +149,7 @@ struct QueueExtras {
     stream: Option<Box<Stream>>,
     /// The keys of an MQTT store, once it has had any.
     store: Option<Box<Store>>,
-    annotations: Option<Box<Annotations>>,
+    annotations: Option<Arc<Annotations>>,
 }
 
 impl Queue {

@@ -52,7 +52,7 @@ fn run_query(rig: &mut Rig, query: Query) -> Option<Response> {
     response(rig)
 }
 
-fn index(rig: &mut Rig) -> Vec<IdRange> {
+pub(super) fn index(rig: &mut Rig) -> Vec<IdRange> {
     let (mut ranges, mut position) = (Vec::new(), Some((queue_of(0), 0)));
     while let Some(from) = position {
         let backup = BACKUP;
@@ -84,14 +84,14 @@ fn bodies(rig: &mut Rig) -> String {
     String::from_utf8_lossy(&bodies.concat()).into_owned()
 }
 
-fn publish(rig: &mut Rig, bodies: &str) {
+pub(super) fn publish(rig: &mut Rig, bodies: &str) {
     for body in bodies.as_bytes().chunks(1) {
         rig.publish(&[queue_of(0)], None, body);
     }
     rig.commit();
 }
 
-fn purge(rig: &mut Rig) {
+pub(super) fn purge(rig: &mut Rig) {
     let (queue, requester, token) = (queue_of(0), ASKER, Token(1));
     rig.input(Input::Purge {
         queue,
@@ -101,7 +101,7 @@ fn purge(rig: &mut Rig) {
     rig.commit();
 }
 
-fn rig_with(options: &QueueOptions, bodies: &str) -> Rig {
+pub(super) fn rig_with(options: &QueueOptions, bodies: &str) -> Rig {
     let mut rig = Rig::new(true);
     rig.create(queue_of(0), options);
     publish(&mut rig, bodies);

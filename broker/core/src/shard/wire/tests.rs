@@ -285,6 +285,11 @@ fn backup_responses() -> [Effect; 7] {
         ids: IDS,
         delivery_count: 4,
         death,
+        annotations: None,
+    };
+    let annotated = Run {
+        annotations: Some(7),
+        ..run
     };
     let saved = SavedMessage {
         queue: QUEUE,
@@ -303,7 +308,7 @@ fn backup_responses() -> [Effect; 7] {
             history: vec![1, 2],
         },
         Response::Index {
-            runs: vec![run],
+            runs: vec![annotated, run],
             next: Some((QUEUE, 9)),
         },
         Response::Messages(vec![saved; 2]),

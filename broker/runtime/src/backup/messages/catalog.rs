@@ -64,6 +64,9 @@ pub(super) struct SavedRun {
     /// Not 0 for pending dead letters. They may have died after their block was written.
     #[prost(uint32, tag = "5")]
     pub(super) death: u32,
+    /// A digest of the consumers' annotations, which the block has merged into each message.
+    #[prost(fixed64, optional, tag = "6")]
+    pub(super) annotations: Option<u64>,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -146,7 +149,7 @@ impl Catalog {
     }
 
     /// Takes a catalog whose runs have no blocks yet. Keeps the messages that `base` has in usable
-    /// blocks, and returns the others.
+    /// blocks and with the same annotations, and returns the others.
     pub(super) fn reuse(
         &mut self,
         base: &Self,
@@ -167,7 +170,7 @@ impl Catalog {
                     let next = old.peek().map_or(u64::MAX, |it| it.first);
                     let end = found.map_or(next, SavedRun::end).min(run.end());
                     let mut part = run.part(first, end);
-                    if let Some(found) = found {
+                    if let Some(found) = found.filter(|it| it.annotations == run.annotations) {
                         part.block = *numbers.entry(found.block).or_insert_with(|| {
                             self.blocks.push(base.blocks[found.block as usize].clone());
                             self.blocks.len() as u32 - 1
@@ -275,6 +278,27 @@ mod tests {
         assert_eq!(new.queues, kept.queues);
         let used = new.used_bytes().map(|(it, bytes)| (&*it.pack, bytes));
         assert_eq!(Vec::from_iter(used), [("0", 400), ("2", 800)]);
+    }
+
+    #[test]
+    fn message_is_read_again_only_if_its_annotations_have_changed() {
+        let annotated = |digests: [Option<u64>; 4], blocks| {
+            let mut all = catalog("q", &[], blocks);
+            for (first, annotations) in (1..).zip(digests) {
+                let run = SavedRun {
+                    first,
+                    count: 1,
+                    annotations,
+                    ..SavedRun::default()
+                };
+                all.add(QueueId(1), run);
+            }
+            all
+        };
+        let base = annotated([None, None, Some(1), Some(1)], 1).encode_to_vec();
+        let mut new = annotated([None, Some(1), Some(1), Some(2)], 0);
+        let unsaved = new.reuse(&Catalog::read(&base).expect("is valid"), |_| true);
+        assert_eq!((ids(&unsaved), new.messages()), (vec![(2, 2), (4, 4)], 2));
     }
 
     #[test]

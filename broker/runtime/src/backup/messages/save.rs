@@ -329,6 +329,7 @@ fn add_to_index(
         ids,
         delivery_count,
         death,
+        annotations,
     }: Run,
     topology: &Topology,
 ) {
@@ -341,6 +342,7 @@ fn add_to_index(
         block: 0,
         delivery_count: delivery_count.into(),
         death: MessageState::death_code(death).into(),
+        annotations,
     };
     catalog.add(ids.queue, run);
 }

@@ -65,8 +65,8 @@ pub(super) async fn query_shard(
                 LEASE_MILLIS / 1000
             ),
             Response::NoSnapshot => format!(
-                "shard {shard} has ended the backup, because a disk was full or this node was \
-                 unreachable"
+                "shard {shard} has ended the backup, because a disk was full, this node was \
+                 unreachable, or the backup took too long to start"
             ),
             response => return Ok(response),
         },
