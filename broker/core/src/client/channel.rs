@@ -95,8 +95,7 @@ impl Channel {
         self.end_consumer(number, false, client, cx);
     }
 
-    /// Like [`Self::remove_consumer`]. With `failed`, the unsettled deliveries of a consumer with
-    /// link credit count as failed.
+    /// Like [`Self::remove_consumer`]. With `failed`, the unsettled deliveries count as failed.
     pub(crate) fn end_consumer<P>(
         &mut self,
         number: u32,
@@ -108,14 +107,12 @@ impl Channel {
         client.count_lost_held(&self.consumers, Some(number));
         let endpoint = &mut client.endpoint;
         self.consumers.deactivate(number, endpoint);
+        endpoint.requeue_holders(&[number], self.consumers.unacked.iter(), failed, cx);
         let Some(holding) = self.consumers.remove_holder(number, endpoint) else {
             return;
         };
-        endpoint.settles.flush(cx.work);
-        if holding.has_link_credit && holding.stream.is_none() {
-            endpoint.requeue_link(&holding, &mut self.consumers.unacked, failed, cx.work);
-        } else {
-            endpoint.requeue_held(&holding, cx.work);
+        if holding.has_link_credit {
+            self.consumers.unacked.remove_holder(number);
         }
         endpoint.gone(holding.shard, holding.queue, number, cx.work);
         if !holding.detached {

@@ -18,7 +18,7 @@ use crate::endpoint::consumer::deliver::{DeliverySink, Written};
 use crate::endpoint::context::StepContext;
 use crate::exception::Exception;
 use crate::shard::effect::Delivered;
-use crate::shard::input::Verdict;
+use crate::shard::input::{UNSENT_SINCE, Verdict};
 
 /// The connection is closed if more than this many bytes of replies wait for space in the outbox.
 const REPLY_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -228,7 +228,11 @@ impl<P> Client<P> {
         number: u32,
         cx: &mut StepContext<'_, '_>,
     ) {
-        let (endpoint, verdict) = (&mut self.endpoint, Verdict::Requeue { failed: false });
+        let verdict = match cx.env.topology.cluster_version() >= UNSENT_SINCE {
+            true => Verdict::Unsent,
+            false => Verdict::Requeue { failed: false },
+        };
+        let endpoint = &mut self.endpoint;
         let (Some(holding), Some(held)) = (endpoint.holders.get(number), &mut consumers.held)
         else {
             return;

@@ -96,7 +96,7 @@ fn take_decision(
         Ok(true) => session.wake(cx),
         Ok(false) => {}
         Err(error) => {
-            client.endpoint.requeue_all(cx.work);
+            session.requeue_all(cx);
             session.report(error, Cause::Other, cx);
         }
     }
@@ -109,7 +109,7 @@ fn force_close(session: &mut impl Handler, text: &str, cx: &mut StepContext<'_, 
     if pending.is_some_and(|it| !it.is_authenticated()) {
         return session.finish(cx);
     }
-    client.endpoint.requeue_all(cx.work);
+    session.requeue_all(cx);
     let error = Exception::new(ReplyCode::ConnectionForced, text);
     session.report(error, Cause::Forced, cx);
 }

@@ -9,6 +9,7 @@ use crate::auth::LoginError;
 use crate::auth::external::EXPIRED_TEXT;
 use crate::dispatch::publish::ConfirmRun;
 use crate::endpoint::consumer::Consumers;
+use crate::endpoint::consumer::unacked::Unacked;
 use crate::endpoint::context::StepContext;
 use crate::endpoint::producer::Producer;
 use crate::exception::Exception;
@@ -112,6 +113,11 @@ pub(crate) trait Handler: Send + Sized + 'static {
     /// Releases the channels. This runs once, while consumers and exclusive queues still exist.
     fn release(&mut self, cx: &mut StepContext<'_, '_>);
 
+    /// The deliveries that open transactions have taken out of their channels' tables.
+    fn uncommitted_deliveries(&self) -> Vec<Unacked> {
+        Vec::new()
+    }
+
     /// Whether reading has to pause for a reason of the protocol's own.
     fn is_waiting(&self) -> bool {
         false
@@ -152,7 +158,7 @@ pub(crate) trait Handler: Send + Sized + 'static {
 
     /// Ends a consumer whose user may no longer read its queue.
     fn consumer_forbidden(&mut self, _number: u32, error: Exception, cx: &mut StepContext<'_, '_>) {
-        self.client_mut().endpoint.requeue_all(cx.work);
+        self.requeue_all(cx);
         self.report(error, Cause::Other, cx);
     }
 

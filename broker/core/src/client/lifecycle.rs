@@ -10,6 +10,7 @@ use warren_cluster_core::ids::Instant;
 use super::login::{self, PendingLogin};
 use super::{Cause, Client, Details, EntryError, Handler, Outbox, Proof, renewal};
 use crate::definitions::Store;
+use crate::endpoint::consumer::unacked::UnackedTable;
 use crate::endpoint::context::StepContext;
 use crate::exception::Exception;
 use crate::operations;
@@ -117,6 +118,18 @@ pub(crate) trait Lifecycle: Handler {
         self.client_mut().outbox = Outbox::default();
     }
 
+    /// Requeues all messages without counting a failed delivery, before the node closes the
+    /// connection.
+    fn requeue_all(&mut self, cx: &mut StepContext<'_, '_>) {
+        requeue(self, false, cx);
+    }
+
+    /// Like [`Self::requeue_all`], but the messages that were sent count as failed deliveries.
+    /// [`Client::release_consumers`] must follow.
+    fn fail_deliveries(&mut self, cx: &mut StepContext<'_, '_>) {
+        requeue(self, true, cx);
+    }
+
     /// Releases all resources of the session. Only the first call has an effect.
     fn release_all(&mut self, cx: &mut StepContext<'_, '_>) {
         if std::mem::replace(&mut self.client_mut().is_released, true) {
@@ -137,6 +150,15 @@ pub(crate) trait Lifecycle: Handler {
 }
 
 impl<H: Handler> Lifecycle for H {}
+
+fn requeue(session: &mut impl Handler, failed: bool, cx: &mut StepContext<'_, '_>) {
+    let uncommitted = session.uncommitted_deliveries();
+    let (client, channels) = session.split();
+    let tables = channels.map(|(_, consumers)| &consumers.unacked);
+    let sent = tables.flat_map(UnackedTable::iter).chain(uncommitted);
+    let numbers = Vec::from_iter(client.endpoint.holders.iter().map(|it| it.number));
+    client.endpoint.requeue_holders(&numbers, sent, failed, cx);
+}
 
 /// Answers the client's close once none of its work is in flight.
 #[inline]

@@ -55,7 +55,7 @@ pub(super) fn run(session: &mut impl Handler, cx: &mut StepContext<'_, '_>) {
             poll_drain(session, cx);
         }
         Phase::Open if client.expires_at().is_some_and(|at| now >= at) => {
-            session.client_mut().endpoint.requeue_all(cx.work);
+            session.requeue_all(cx);
             session.expired(cx);
         }
         Phase::Open => {

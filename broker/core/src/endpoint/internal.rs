@@ -282,7 +282,9 @@ impl InternalSession {
         }
         self.error = act(self, cx).err();
         if self.error.is_some() {
-            self.endpoint.requeue_all(cx.work);
+            let numbers = self.endpoint.holders.of_channel(CHANNEL);
+            let sent = self.consumers.unacked.iter();
+            self.endpoint.requeue_holders(&numbers, sent, false, cx);
             self.endpoint.release(cx.work);
         }
         self.endpoint.end_step(cx);

@@ -130,7 +130,7 @@ impl MqttSession {
     /// redelivers a message that has not expired by the cluster's time (rule 12).
     #[inline]
     pub(super) fn requeue_expired(&mut self, cx: &mut StepContext<'_, '_>) {
-        let verdict = Verdict::Requeue { failed: false };
+        let verdict = Verdict::Unsent;
         for tag in std::mem::take(&mut self.window.expired) {
             self.channel.settle(tag, verdict, &mut self.client, cx);
         }

@@ -12,7 +12,7 @@ use warren_protocol::mqtt::Reason;
 use super::failure::Failure;
 use super::{CHANNEL, MqttSession};
 use crate::auth::LoginError;
-use crate::client::{Cause, Client, EntryError, Handler, Outgoing, SessionInfo};
+use crate::client::{Cause, Client, EntryError, Handler, Lifecycle as _, Outgoing, SessionInfo};
 use crate::dispatch::publish::ConfirmRun;
 use crate::endpoint::channel_of;
 use crate::endpoint::consumer::Consumers;
@@ -210,7 +210,7 @@ impl Handler for MqttSession {
     fn release(&mut self, cx: &mut StepContext<'_, '_>) {
         self.submit_steps(cx);
         // Devices reconnect often, which must not count towards a delivery limit.
-        self.client.endpoint.requeue_all(cx.work);
+        self.requeue_all(cx);
         self.client.endpoint.publisher.flush(cx.work);
         // This cancels the will of a user that was deleted.
         _ = self.recheck_will(cx);

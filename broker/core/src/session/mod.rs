@@ -33,6 +33,7 @@ use crate::auth::LoginError;
 use crate::client::{Cause, Client, EntryError, Handler, Lifecycle as _, Outgoing, SessionInfo};
 use crate::dispatch::publish::ConfirmRun;
 use crate::endpoint::consumer::Consumers;
+use crate::endpoint::consumer::unacked::Unacked;
 use crate::endpoint::context::StepContext;
 use crate::endpoint::producer::Producer;
 use crate::exception::Exception;
@@ -118,7 +119,7 @@ impl Handler for Session {
         match result {
             Ok(()) => ConnectionUpdateSecretOk.encode_frame(0, self.conn.out()),
             Err(error) => {
-                self.conn.endpoint.requeue_all(cx.work);
+                self.requeue_all(cx);
                 self.fail_on(0, &Fault::from(error).of((10, 70)), cx);
             }
         }
@@ -169,7 +170,15 @@ impl Handler for Session {
     }
 
     fn release(&mut self, cx: &mut StepContext<'_, '_>) {
+        self.fail_deliveries(cx);
         self.release_channels(cx);
+    }
+
+    fn uncommitted_deliveries(&self) -> Vec<Unacked> {
+        self.channels
+            .iter()
+            .flat_map(Channel::uncommitted_deliveries)
+            .collect()
     }
 
     fn is_busy(&self) -> bool {

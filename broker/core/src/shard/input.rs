@@ -23,6 +23,8 @@ pub const BROWSING_SINCE: u32 = 3;
 pub const PAUSES_SINCE: u32 = 4;
 /// The cluster version from which [`Input::Discard`] can say that its messages were moved.
 pub const MOVES_SINCE: u32 = 4;
+/// The cluster version from which a session can send [`Verdict::Unsent`].
+pub const UNSENT_SINCE: u32 = 4;
 
 /// The part of a queue's definition that its shard needs.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -88,7 +90,7 @@ pub enum Verdict {
     /// The messages are redelivered. `failed` counts a failed delivery, as after `basic.reject`.
     Requeue { failed: bool },
     /// The client never got the messages, so they are requeued without a retry delay, and no
-    /// delivery is counted. It needs cluster version 4.
+    /// delivery is counted. It needs [`UNSENT_SINCE`].
     Unsent,
     /// The messages are dropped or dead-lettered.
     Reject,
@@ -102,6 +104,15 @@ pub struct Settle {
     pub first: MessageId,
     pub last: MessageId,
     pub verdict: Verdict,
+}
+
+impl Settle {
+    /// Returning all remaining messages as unsent also stops their consumer. With a separate input
+    /// for that, the next single active consumer could get newer messages first.
+    #[inline]
+    pub(crate) fn stops_consumer(&self) -> bool {
+        self.verdict == Verdict::Unsent && self.last.0 == u64::MAX
+    }
 }
 
 /// Adds headers to a delivered message, before its consumer requeues or rejects it.

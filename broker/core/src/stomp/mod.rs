@@ -38,6 +38,7 @@ use crate::client::{
 use crate::dispatch::publish::ConfirmRun;
 use crate::endpoint::consumer::Consumers;
 use crate::endpoint::consumer::settle::SettleBarrier;
+use crate::endpoint::consumer::unacked::Unacked;
 use crate::endpoint::context::StepContext;
 use crate::endpoint::producer::Producer;
 use crate::exception::Exception;
@@ -221,8 +222,14 @@ impl Handler for StompSession {
         (self.wait, self.partial) = (None, None);
         self.subscriptions.clear();
         self.detaching.clear();
+        self.fail_deliveries(cx);
         self.transactions.clear();
         self.channel.release(&mut self.client, cx);
+    }
+
+    fn uncommitted_deliveries(&self) -> Vec<Unacked> {
+        let settles = self.transactions.values().flat_map(|it| &it.settles);
+        settles.map(|it| it.0).collect()
     }
 
     fn is_waiting(&self) -> bool {

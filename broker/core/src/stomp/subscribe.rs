@@ -280,10 +280,10 @@ impl StompSession {
         let Some(subscription) = self.subscriptions.remove(&number) else {
             return;
         };
+        self.channel.remove_consumer(number, &mut self.client, cx);
         for tag in subscription.unacked {
             self.channel.consumers.unacked.take(tag);
         }
-        self.channel.remove_consumer(number, &mut self.client, cx);
         self.grant_receipt(subscription.receipt);
     }
 }

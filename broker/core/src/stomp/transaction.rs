@@ -30,7 +30,7 @@ pub(super) struct Transaction {
     frames: VecDeque<Box<[u8]>>,
     /// The commit turns them into `settles`.
     acknowledgements: Vec<Acknowledgement>,
-    settles: Vec<(Unacked, Verdict)>,
+    pub(super) settles: Vec<(Unacked, Verdict)>,
     /// The bytes that count towards the memory budget.
     bytes: usize,
 }

@@ -228,7 +228,7 @@ impl Amqp10Session {
         self.respond(renewal.link, &renewal.id, &response, cx);
         self.serve_due(cx);
         if let Some(text) = refusal {
-            self.client.endpoint.requeue_all(cx.work);
+            self.requeue_all(cx);
             self.close(&Fault::new(condition::UNAUTHORIZED_ACCESS, text), cx);
         }
     }

@@ -3,6 +3,7 @@
 use super::*;
 use crate::discards::Discard;
 use crate::dispatch::reply_address::parse_address;
+use crate::session::tests::unsent::force_close;
 
 #[test]
 fn drain_is_answered_after_the_last_delivery_for_each_queue_type() {
@@ -218,7 +219,11 @@ fn interrupted_message_counts_as_discarded_only_if_it_was_settled() {
 
 #[test]
 fn unsent_messages_get_no_retry_delay_and_no_failed_delivery() {
-    let endings: [fn(&mut Rig) -> Vec<String>; 4] = [
+    let endings: [fn(&mut Rig) -> Vec<String>; 5] = [
+        |rig| {
+            force_close(&mut rig.world, rig.client);
+            Vec::new()
+        },
         |rig| rig.allow(1, 1, false),
         |rig| rig.detach(1),
         |rig| rig.send(&End { error: None }, &[]),

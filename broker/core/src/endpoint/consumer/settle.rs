@@ -4,14 +4,14 @@ use bytes::Bytes;
 use warren_protocol::ReplyCode;
 
 use super::holders::HolderState;
-use super::unacked::{Unacked, UnackedTable};
+use super::unacked::Unacked;
 use crate::dispatch::settle::single;
 use crate::dispatch::work::Work;
 use crate::endpoint::Endpoint;
 use crate::endpoint::context::StepContext;
 use crate::exception::Exception;
 use crate::ids::{MessageId, Token};
-use crate::shard::input::{Annotate, Input, Settle, Verdict};
+use crate::shard::input::{Annotate, Input, Settle, UNSENT_SINCE, Verdict};
 
 /// Waits until settlements are committed in the logs of their shards.
 #[derive(Debug)]
@@ -114,37 +114,47 @@ impl Endpoint {
         }
     }
 
-    /// Calls [`Endpoint::requeue_held`] for every holder, when the node ends the session.
-    pub(crate) fn requeue_all(&mut self, work: &mut Work) {
-        self.settles.flush(work);
-        for holding in self.holders.iter() {
-            self.requeue_held(holding, work);
-        }
-    }
-
-    /// Stops deliveries to a holder and requeues its messages without counting a failed delivery.
-    pub(crate) fn requeue_held(&self, holding: &HolderState, work: &mut Work) {
-        self.stop_deliveries(holding, work);
-        self.settle_rest(holding, Verdict::Requeue { failed: false }, work);
-    }
-
-    /// Like [`Self::requeue_held`], for the only consumer of a link. Only the messages in `sent`
-    /// count as deliveries, which have failed if `failed` is set.
-    pub(crate) fn requeue_link(
+    /// Requeues the messages of holders that the caller removes next. `numbers` must ascend.
+    ///
+    /// Only the messages in `sent` count as deliveries, which have failed if `failed` is set.
+    /// `sent` may include deliveries of other holders.
+    pub(crate) fn requeue_holders(
         &mut self,
-        holding: &HolderState,
-        sent: &mut UnackedTable,
+        numbers: &[u32],
+        sent: impl Iterator<Item = Unacked>,
         failed: bool,
-        work: &mut Work,
+        cx: &mut StepContext<'_, '_>,
     ) {
-        self.stop_deliveries(holding, work);
-        let (holder, verdict) = (self.holder(holding.number), Verdict::Requeue { failed });
-        sent.take_through(0, |entry| {
-            let settle = single(holding.queue, holder, entry.message, verdict);
-            self.settles.add(holding.shard, settle, work);
-        });
-        self.settles.flush(work);
-        self.settle_rest(holding, Verdict::Unsent, work);
+        self.settles.flush(cx.work);
+        let knows_unsent = cx.env.topology.cluster_version() >= UNSENT_SINCE;
+        let (verdict, mut counting) = (Verdict::Requeue { failed }, Vec::new());
+        for holding in numbers.iter().filter_map(|it| self.holders.get(*it)) {
+            // Only quorum queues and AMQP 1.0 links make use of delivery counts.
+            let counts = holding.counts || holding.has_link_credit;
+            if knows_unsent && counts && holding.stream.is_none() {
+                counting.push(holding);
+            } else if !failed {
+                // The removal of the holder would requeue its messages as failed deliveries.
+                self.stop_deliveries(holding, cx.work);
+                self.settle_rest(holding, verdict, cx.work);
+            }
+        }
+        if counting.is_empty() {
+            return;
+        }
+        let position = |number: u32| counting.binary_search_by_key(&number, |it| it.number).ok();
+        let mut sent =
+            Vec::from_iter(sent.filter_map(|it| Some((position(it.holder)?, it.message))));
+        sent.sort_unstable();
+        for (at, message) in sent {
+            let holding = counting[at];
+            let settle = single(holding.queue, self.holder(holding.number), message, verdict);
+            self.settles.add(holding.shard, settle, cx.work);
+        }
+        self.settles.flush(cx.work);
+        for holding in counting {
+            self.settle_rest(holding, Verdict::Unsent, cx.work);
+        }
     }
 
     fn stop_deliveries(&self, holding: &HolderState, work: &mut Work) {

@@ -51,6 +51,10 @@ impl UnackedTable {
         self.outstanding
     }
 
+    pub(crate) fn iter(&self) -> impl Iterator<Item = Unacked> {
+        self.entries.iter().filter(|it| it.outstanding).copied()
+    }
+
     /// Adds a delivery. `tag` must be greater than all earlier tags.
     #[inline]
     pub(crate) fn push(&mut self, tag: u64, holder: u32, message: MessageId) {

@@ -2,6 +2,7 @@
 
 use super::rig::*;
 use crate::definitions::shard_choice::QueueShards as _;
+use crate::session::tests::unsent;
 
 const QUEUE: &str = "mqtt-subscription-cqos1";
 
@@ -43,4 +44,18 @@ fn messages_in_another_shard_are_deleted_only_by_a_clean_start() {
     assert_eq!(rig.queues_and_bindings(), (1, 1));
     rig.connect(clean(V5, "c"));
     assert_eq!(rig.queues_and_bindings(), (0, 0));
+}
+
+#[test]
+fn quorum_queue_counts_only_sent_messages_after_a_disconnect() {
+    let mut rig = Rig::new();
+    // The queue's first message matches no subscription, so the session discards it.
+    rig.world = unsent::world_with_retries(QUEUE);
+    rig.world.bind("amq.topic", QUEUE, "one");
+    let client = rig.open(persistent("c"));
+    rig.inject(&[message("one", "x", 1)]);
+    rig.expect(client, &["CONNACK present", "one=x q1 #2"]);
+    unsent::assert_only_sent_message_counts(&mut rig.world, QUEUE, false, |world| {
+        world.disconnect(client);
+    });
 }

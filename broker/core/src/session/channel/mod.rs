@@ -341,6 +341,9 @@ impl Channel {
             headers.with("number", i32::from(number))
         });
         conn.count_undelivered(Some(number));
+        let holders = conn.endpoint.holders.of_channel(number);
+        conn.endpoint
+            .requeue_holders(&holders, self.sent(), true, cx);
         self.consumers.release(&mut conn.endpoint, cx.work);
         conn.endpoint.counters().channels_closed += 1;
         conn.endpoint.keep_counters(self.counted_halves());

@@ -55,6 +55,14 @@ impl Channel {
         }
     }
 
+    /// The deliveries that the client has received and not finally settled.
+    pub(crate) fn sent(&self) -> impl Iterator<Item = Unacked> {
+        self.consumers
+            .unacked
+            .iter()
+            .chain(self.uncommitted_deliveries())
+    }
+
     /// Requeues all unacknowledged messages.
     pub(crate) fn recover(
         &mut self,

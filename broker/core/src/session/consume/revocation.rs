@@ -26,8 +26,10 @@ impl Session {
             _ => false,
         };
         if begins || !conn.wire.cancel_notify {
-            conn.endpoint.settles.flush(cx.work);
-            conn.endpoint.requeue_held(&holding, cx.work);
+            if let Some(channel) = self.channels.open_mut(holding.channel) {
+                conn.endpoint
+                    .requeue_holders(&[number], channel.sent(), false, cx);
+            }
             self.fail_and_replay(holding.channel, &fault.of((60, 20)), cx);
             return;
         }

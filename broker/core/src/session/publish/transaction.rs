@@ -144,6 +144,15 @@ impl Uncommitted {
 }
 
 impl Channel {
+    /// The deliveries whose settlements wait for the commit.
+    pub(crate) fn uncommitted_deliveries(&self) -> impl Iterator<Item = Unacked> {
+        let settles: &[(Unacked, Verdict)] = match &self.mode {
+            Mode::Transaction(transaction) => &transaction.settles,
+            Mode::Plain | Mode::Confirm(_) => &[],
+        };
+        settles.iter().map(|it| it.0)
+    }
+
     pub(crate) fn tx_select(&mut self, conn: &mut ConnectionState) -> Result<(), Fault> {
         match self.mode {
             Mode::Plain => self.mode = Mode::Transaction(Box::default()),

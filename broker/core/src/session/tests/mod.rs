@@ -29,4 +29,5 @@ mod remote_lookup;
 mod revocation;
 mod spans;
 mod trace;
+pub(crate) mod unsent;
 pub(crate) mod world;

@@ -217,6 +217,9 @@ impl Shard {
                 }
                 if let Verdict::Requeue { .. } | Verdict::Unsent = settle.verdict {
                     self.leader.timers.check_length(slot);
+                    if settle.stops_consumer() {
+                        self.detach(settle.queue, settle.holder, context);
+                    }
                 }
             }
         }

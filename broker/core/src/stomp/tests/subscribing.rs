@@ -4,6 +4,7 @@ use super::*;
 use crate::definitions::{TopicPermissionKey, TopicPermissionRow};
 use crate::endpoint::event::Event;
 use crate::operations::cleanups::Cleanup;
+use crate::session::tests::unsent;
 
 #[test]
 fn cumulative_ack_covers_only_its_own_subscription() {
@@ -204,4 +205,21 @@ fn unwritten_delivery_that_a_leader_took_back_is_marked_as_redelivered() {
     node.item(id, batch);
     node.event(client, Event::DeliveriesRequeued);
     assert_eq!(header(&node.ask(client, &[])[0], "redelivered"), "true");
+}
+
+#[test]
+fn ended_subscription_counts_only_sent_messages() {
+    for ending in ["forced", "lost", "unsubscribed"] {
+        let mut node = Node::new();
+        node.world = unsent::world_with_retries("q");
+        let client = node.client();
+        let subscribe = "SUBSCRIBE|id:1|destination:/amq/queue/q|ack:client";
+        assert_eq!(node.brief(client, &[subscribe]), ["sent"]);
+        let end = |world: &mut World| match ending {
+            "forced" => unsent::force_close(world, client),
+            "lost" => world.disconnect(client),
+            _ => world.bytes(client, encode("UNSUBSCRIBE|id:1").as_bytes()),
+        };
+        unsent::assert_only_sent_message_counts(&mut node.world, "q", ending == "lost", end);
+    }
 }
