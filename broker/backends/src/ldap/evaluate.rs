@@ -1,7 +1,7 @@
 //! Evaluates a query against the facts that are known. This file does no I/O.
 //!
-//! Invariant: a query on a missing entry or variable is undefined. It denies access, also when it
-//! is negated.
+//! Invariant: a query on a missing entry or variable is undefined, as is a regular expression that
+//! cannot be evaluated. It denies access, also when it is negated.
 
 use std::sync::Arc;
 
@@ -148,9 +148,19 @@ impl Evaluation<'_> {
             Operand::Text(text) => [self.filled(text, self.variables.expression(text))?].into(),
             Operand::Attribute { .. } => self.values(right)?,
         };
-        let mut patterns = expressions.iter().map(|it| (self.compile)(it));
-        let is_match =
-            patterns.any(|pattern| texts.iter().any(|it| pattern.matches(it.as_bytes())));
+        let mut has_failed = false;
+        let is_match = expressions.iter().any(|expression| {
+            let pattern = (self.compile)(expression);
+            texts.iter().any(|text| {
+                let result = pattern.try_matches(text.as_bytes());
+                has_failed |= result.is_none();
+                result == Some(true)
+            })
+        });
+        if has_failed && !is_match {
+            let cause = || format!("one of {expressions:?} is invalid or too costly to match");
+            return Err(self.undefined(cause));
+        }
         Ok(self.noted(is_match, || format!("{texts:?} matches {expressions:?}")))
     }
 
@@ -224,6 +234,7 @@ mod tests {
                 Lookup::Membership { dn, .. } => Some((dn == "cn=out").then(Arc::default)),
                 Lookup::Entry { dn } if dn == "cn=missing" => Some(Some(Arc::default())),
                 Lookup::Entry { dn } if dn == "cn=unreadable" => Some(None),
+                Lookup::Attribute { .. } => Some(Some(["(", "^a"].map(String::from).into())),
                 _ => None,
             },
             compile: &|it| Arc::new(Pattern::new(it)),
@@ -252,6 +263,17 @@ mod tests {
             (r#"{'not', {equals, "${routing_key}", "a"}}"#, false),
             ("{for, [{permission, write, {constant, true}}]}", false),
             ("{for, [{resource, queue, {constant, true}}]}", true),
+        ] {
+            assert_eq!(run("ann", query), Ok(expected), "{query}");
+        }
+    }
+
+    #[test]
+    fn invalid_expression_never_grants_access() {
+        for (query, expected) in [
+            (r#"{match, "a", {attribute, "cn=u", "x"}}"#, true),
+            (r#"{'not', {match, "b", {attribute, "cn=u", "x"}}}"#, false),
+            (r#"{'not', {match, "b", "^a"}}"#, true),
         ] {
             assert_eq!(run("ann", query), Ok(expected), "{query}");
         }

@@ -131,7 +131,8 @@ impl Permissions {
             let lookup = match self.evaluate(query, question, &fetched, &mut trace) {
                 Ok(decision) => return Ok((decision, trace.into_lines().join("; "))),
                 Err(_) if began.elapsed() >= provider.timeout / 2 => {
-                    return Err(provider.timed_out());
+                    let cause = "the query's lookups took more than half of auth_ldap.timeout";
+                    return Err(cause.to_owned());
                 }
                 Err(lookup) => lookup,
             };
