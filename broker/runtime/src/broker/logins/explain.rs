@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use warren_api::admin_v1::{AccessDecision, ExplainAccessResponse};
 use warren_backends::Trace;
-use warren_broker_core::auth::LoginRequest;
 use warren_broker_core::auth::access::{Access, AccessCache, Resource};
 use warren_broker_core::auth::external::{Authority, Question};
 use warren_broker_core::auth::identity::{Identity, Privilege};
 use warren_broker_core::auth::need::Need;
 use warren_broker_core::auth::subject::Subject;
+use warren_broker_core::auth::{LoginKind, LoginRequest};
 use warren_broker_core::definitions::ExchangeKind;
 use warren_broker_core::topology::Topology;
 
@@ -59,6 +59,13 @@ impl Broker {
                 .push(decision("API".to_owned(), entry.authz.name(), refused));
             return response;
         }
+        if protocol.is_api()
+            && request.kind == LoginKind::Password
+            && self.config().auth.console.refuses_passwords
+        {
+            let note = "only gRPC accepts this login, because management.disable_basic_auth is set";
+            response.steps.push(note.to_owned());
+        }
         let topology = self.topology.load_full();
         for question in questions {
             let (is_allowed, reason) = decide(&topology, &identity, question).await;
@@ -88,9 +95,13 @@ fn needs_routing_key(topology: &Topology, question: &Question) -> bool {
     let Some(Need::Resource(Access::Read | Access::Write, Resource::Exchange(name))) = need else {
         return false;
     };
-    let vhost = topology.vhost(&question.vhost);
-    let exchange = vhost.and_then(|it| it.exchange(name));
-    exchange.is_some_and(|it| it.row.routes_as() == ExchangeKind::Topic)
+    is_topic_exchange(topology, &question.vhost, name) == Some(true)
+}
+
+/// `None` if the exchange does not exist.
+fn is_topic_exchange(topology: &Topology, vhost: &str, name: &[u8]) -> Option<bool> {
+    let exchange = topology.vhost(vhost)?.exchange(name)?;
+    Some(exchange.row.routes_as() == ExchangeKind::Topic)
 }
 
 fn decision(action: String, backend: &str, (allowed, reason): (bool, String)) -> AccessDecision {
@@ -123,6 +134,16 @@ async fn decide(topology: &Topology, identity: &Identity, question: &Question) -
     else {
         return (false, "the vhost does not exist".to_owned());
     };
+    if let Some(Need::Topic {
+        access, exchange, ..
+    }) = need
+        && (access == Access::Configure
+            || exchange.is_empty()
+            || is_topic_exchange(topology, vhost, exchange) == Some(false))
+    {
+        let reason = "routing keys are checked only to read from or write to a topic exchange";
+        return (true, reason.to_owned());
+    }
     let authority = identity.external().map(|it| &it.authority);
     match authority {
         Some(Authority::Scopes(scopes)) => match (scopes.find(vhost, need), need) {
