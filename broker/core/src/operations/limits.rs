@@ -10,7 +10,8 @@ use warren_protocol::ReplyCode;
 use super::Refusal;
 use crate::auth::subject::Subject;
 use crate::definitions::{
-    ConnectionRow, OPTIONS_SINCE, ParameterKey, ParameterRow, Store, VhostKey, VhostLimits,
+    ConnectionRow, OPTIONS_SINCE, ParameterKey, ParameterRow, Store, UserLimits, VhostKey,
+    VhostLimits,
 };
 use crate::dispatch::work::Work;
 use crate::exception::Exception;
@@ -69,6 +70,12 @@ pub fn write(vhost: &str, limits: VhostLimits) -> Write {
     Write::Put { row, value }
 }
 
+/// The limits of an internal user. A login without such an account has none.
+fn of_user(topology: &Topology, account: Option<&str>) -> UserLimits {
+    let user = account.and_then(|it| topology.user(it));
+    user.map(|it| it.row.limits).unwrap_or_default()
+}
+
 /// Checks the connection limits for a new connection.
 ///
 /// # Errors
@@ -88,11 +95,7 @@ pub fn check_connection(
         );
         return Err(Exception::new(ReplyCode::NotAllowed, text));
     }
-    let limits = subject
-        .account()
-        .and_then(|it| topology.user(it))
-        .map(|user| user.row.limits);
-    if let Some(limit) = limits.and_then(|limits| limits.connections_max)
+    if let Some(limit) = of_user(topology, subject.account()).connections_max
         && topology.open_of_user(user).connections >= limit
     {
         let text = format!(
@@ -112,8 +115,7 @@ pub fn check_channel(
     (user, session): (&str, SessionId),
     channels: u64,
 ) -> Result<(), Exception> {
-    let limits = topology.user(user).map(|user| user.row.limits);
-    let Some(limit) = limits.and_then(|limits| limits.channels_max) else {
+    let Some(limit) = of_user(topology, Some(user)).channels_max else {
         return Ok(());
     };
     let others = topology.open_of_user(user).channels - topology.channels_of(session);
@@ -130,14 +132,10 @@ pub fn check_channel(
 /// Whether any limit applies to a connection, so that it must be counted.
 #[must_use]
 pub fn counts(topology: &Topology, vhost: &Vhost, subject: &Subject) -> bool {
-    let limits = subject
-        .account()
-        .and_then(|it| topology.user(it))
-        .map(|user| user.row.limits);
-    let of_user =
-        limits.is_some_and(|it| it.connections_max.is_some() || it.channels_max.is_some());
+    let limits = of_user(topology, subject.account());
+    let is_user_limited = limits.connections_max.is_some() || limits.channels_max.is_some();
     topology.cluster_version() >= OPTIONS_SINCE
-        && (of_user || vhost.limits().connections_max.is_some())
+        && (is_user_limited || vhost.limits().connections_max.is_some())
 }
 
 /// Announces a counted connection to all nodes, or its end if `row` is `None`. A `token` is
