@@ -22,7 +22,7 @@ auth_oauth2.scope_aliases.1.alias = api://mq/Queues.Read
 auth_oauth2.scope_aliases.1.scope = mq.read:*/*
 """
 # The decisions of Warren and of RabbitMQ. docs/operate/oauth2.md explains each difference.
-YES, NO, STRICTER, ONLY_WARREN = (True, True), (False, False), (False, True), (True, False)
+YES, NO, STRICTER = (True, True), (False, False), (False, True)
 READ, NOW = "mq.read:*/*", int(time.time())
 
 
@@ -91,7 +91,7 @@ SIGNATURES = {"RS384": "rsa", "RS512": "rsa", "PS256": "rsa", "ES256": "p256", "
 CASES = [
     *((scope, token(scope), action, expected) for scope, action, expected in SCOPES),
     *((name, token(alg=name, key=key), "open /", YES) for name, key in SIGNATURES.items()),
-    ("EdDSA", token(alg="EdDSA", key="ed"), "open /", ONLY_WARREN),
+    ("EdDSA with a PEM key", token(alg="EdDSA", key="ed"), "open /", NO),
     ("unsigned", token(alg="none"), "open /", NO),
     ("public key as secret", token(alg="HS256"), "open /", NO),
     ("wrong key", token(key="other", kid="rsa"), "open /", NO),
@@ -108,8 +108,8 @@ CASES = [
     ("internal name", token(READ, sub="guest"), "declare / a", NO),
     ("internal name", token(READ, sub="guest"), "GET /api/users", NO),
     ("preferred name", token(preferred_username="bob"), "sign / bob", YES),
-    ("client id as name", token(sub=None, client_id="app"), "sign / app", ONLY_WARREN),
-    ("client id as name", token(sub=None, client_id="app"), "sign / unknown", STRICTER),
+    ("unlisted name claim", token(sub=None, client_id="app"), "sign / app", NO),
+    ("unlisted name claim", token(sub=None, client_id="app"), "sign / unknown", YES),
     ("no name", token(sub=None), "sign / unknown", YES),
     ("list of scopes", token([READ]), "get / q", YES),
     ("scopes per server", token(None, extra={"mq": ["read:*/*"]}), "get / q", YES),

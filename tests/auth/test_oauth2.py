@@ -95,6 +95,11 @@ def test_explain_names_common_mistakes(broker: Broker) -> None:
         assert refused.returncode == 1 and cause in refused.stdout, refused.stdout
 
 
+def test_ed25519_key_in_pem_form_works_if_its_algorithm_is_listed(tmp_path: Path) -> None:
+    with warren(tmp_path, f"{key_settings(tmp_path)}auth_oauth2.algorithms.1 = EdDSA") as broker:
+        assert allows(broker, "", token(alg="EdDSA", key="ed"), "open /")
+
+
 def test_replaced_key_file_applies_without_a_restart(broker: Broker) -> None:
     (broker.directory / "rsa.pem").write_bytes(pem("other"))
     eventually(lambda: allows(broker, "", token(key="other", kid="rsa"), "open /"))

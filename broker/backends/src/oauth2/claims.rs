@@ -39,13 +39,16 @@ pub(super) fn user(
     claims: &Claims,
     trace: &mut Trace,
 ) -> Result<ExternalUser, String> {
-    let preferred = server.name_claims.iter().flatten().map(String::as_str);
-    let named = preferred
-        .chain(["sub", "client_id"])
-        .find_map(|it| Some((it, claims.get(it)?.as_str()?)));
+    let names = match &server.name_claims {
+        Some(names) if !names.is_empty() => Vec::from_iter(names.iter().map(String::as_str)),
+        _ => vec!["sub", "client_id"],
+    };
+    let named = names
+        .iter()
+        .find_map(|&it| Some((it, claims.get(it)?.as_str()?)));
     trace.note(|| match named {
         Some((claim, name)) => format!("claim '{claim}' names the user '{name}'"),
-        None => "no claim names the user".to_owned(),
+        None => format!("none of the claims {names:?} names the user"),
     });
     let mut collector = Collector {
         server,
@@ -212,15 +215,17 @@ impl Collector<'_> {
             return Ok(());
         };
         for request in items(requests).iter().filter(|it| it["type"] == **kind) {
+            // Unknown actions add no bytes, so the size limit would not end the loops below.
+            let mut actions = texts(&request["actions"]);
+            actions.retain(|it| Access::from_name(it).is_some() || TAGS.contains(it));
             for location in texts(&request["locations"]) {
                 let Some(patterns) = patterns_of(location, &self.server.id) else {
                     continue;
                 };
-                for action in texts(&request["actions"]) {
+                for action in &actions {
                     let scope = match Access::from_name(action) {
                         Some(_) => format!("{action}:{patterns}"),
-                        None if TAGS.contains(&action) => format!("tag:{action}"),
-                        None => continue,
+                        None => format!("tag:{action}"),
                     };
                     self.add(&scope, &|| format!("claim '{CLAIM}' has '{location}'"))?;
                 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use jsonwebtoken::Algorithm;
 use serde_json::Value;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep_until};
@@ -87,6 +88,10 @@ impl Issuer {
         };
         let Some(key) = key else { return Ok(false) };
         key.verify(token)?;
+        // RabbitMQ reads Ed25519 keys only as JWKs, and its settings must not admit more here.
+        if key.is_pem && algorithm == Algorithm::EdDSA && allowed.is_empty() {
+            return Err("a key in PEM form needs EdDSA in auth_oauth2.algorithms".to_owned());
+        }
         let other_issuers = &self.config.other_issuers;
         let Some(expected) = self
             .config

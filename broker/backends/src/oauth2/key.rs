@@ -17,6 +17,7 @@ pub(super) struct Key {
     material: DecodingKey,
     /// The only algorithm that the key may be used with.
     algorithm: Option<KeyAlgorithm>,
+    pub(super) is_pem: bool,
 }
 
 impl Key {
@@ -26,6 +27,7 @@ impl Key {
             Err(_) => Ok(Self {
                 material: from_pem(text)?,
                 algorithm: None,
+                is_pem: true,
             }),
         }
     }
@@ -58,6 +60,7 @@ impl Key {
         Ok(Self {
             material,
             algorithm: jwk.common.key_algorithm,
+            is_pem: false,
         })
     }
 

@@ -80,7 +80,7 @@ pub(crate) const SECTION: Section = Section {
         row!(server, "scope_aliases".list(),
             "`ALIAS = SCOPES`, or `N.alias = ALIAS` with `N.scope = SCOPES`."),
         row!(server, "preferred_username_claims".list(),
-            "The claims that name the user, before `sub` and `client_id`."),
+            "The claims that name the user. Default: `sub` and `client_id`."),
         row!(server, "resource_server_type",
             "The `type` of the entries of `authorization_details` that apply."),
         row!(provider, "issuer",
@@ -101,7 +101,7 @@ pub(crate) const SECTION: Section = Section {
             "`KEY_ID = FILE`, with a public key or a certificate in PEM form, or a JWK."),
         row!(provider, "default_key", "The key id for tokens that name none."),
         row!(provider, "algorithms".list(),
-            "The accepted signature algorithms. Default: all that fit the key."),
+            "The accepted signature algorithms. Default: all, but no EdDSA with a PEM key."),
         tls_row!("auth_oauth2.https", oauth2.provider.tls),
         key("auth_oauth2.oauth_providers")
             .list()
