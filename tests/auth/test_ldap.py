@@ -72,6 +72,8 @@ def test_groups_and_attributes_decide(mode: str, tmp_path: Path) -> None:
             assert http(broker, "GET /api/nodes", basic("bob", "hunter2")).status == 401
             session = http(broker, "POST /api/session", CONSOLE, {"username": "ann", "password": "hunter2"})
             assert http(broker, "GET /api/nodes", {"Cookie": session.cookie}).status == 200
+            proxied = {"Cookie": session.cookie, "Authorization": "Bearer proxy"}
+            assert http(broker, "GET /api/nodes", proxied).status == 200
             explained = broker.command("auth", "explain", "--login=bob", "--vhost=prod", stdin="hunter2")
             assert "REFUSED by ldap: in_group 'cn=prod-users,o=test' is false" in explained.stdout
             assert not broker.has_stored("hunter2")
@@ -144,3 +146,21 @@ def test_wrong_setting_is_explained(settings: str, cause: str, is_down: bool, tm
         eventually(lambda: (cause in broker.command("problem", "list").stdout) == is_down)
         assert cause in broker.command("auth", "explain", "--login=ann", stdin="hunter2").stdout
         assert "does not list oauth2" in broker.command("auth", "explain", stdin="a token").stdout
+
+
+@pytest.mark.parametrize(
+    ("right", "wrong", "cause"),
+    [
+        ("group_lookup_base = o=test", "group_lookup_base = o=typo", "group_lookup_base 'o=typo'"),
+        ("other_bind.password = hunter2", "other_bind.password = typo", "bind of the service account"),
+    ],
+    ids=["base", "account"],
+)
+def test_wrong_setting_stays_reported_while_binds_work(right: str, wrong: str, cause: str, tmp_path: Path) -> None:
+    settings = (BASE + QUERIES + LOOKUP + SERVICE).replace(right, wrong)
+    with (
+        slapd(tmp_path, ENTRIES) as (port, _, _server),
+        warren(tmp_path, f"{settings}auth_ldap.port = {port}") as broker,
+    ):
+        eventually(lambda: cause in broker.command("problem", "list").stdout)
+        assert allows(broker, "guest", "guest", "open /") and is_reported_down(broker, "ldap")

@@ -1,14 +1,17 @@
 //! The HTTP backend, with RabbitMQ's requests and responses (decision 0142).
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use futures_util::future::join_all;
+use warren_broker_core::auth::access::{Access, Resource};
 use warren_broker_core::auth::external::{
     Authority, Authorizer, Deciding, Decision, ExternalUser, Question,
 };
+use warren_broker_core::auth::need::{Need, OwnedNeed};
 use warren_config::auth::{Auth, http::Http};
 use warren_outbound::{Client, Error, Request, Response};
 
@@ -24,6 +27,8 @@ const RESPONSE_BYTES_MAX: usize = 256 << 10;
 const TAG_BYTES_MAX: usize = 1024;
 /// The start of the error for a request that a running service will not serve.
 const REJECTED: &str = "the service rejected the request";
+/// The user, queue and routing key in the requests that test the URLs.
+const PROBE_NAME: &str = "warren-health-check";
 
 /// The tags after `allow`, or `None` for `deny`.
 type Verdict = Option<Box<str>>;
@@ -34,8 +39,8 @@ pub(crate) struct Service {
     caches_refusals: bool,
     client: Client,
     cache: Cache<Verdict>,
-    /// The last error of each of the four URLs, or `None` once it has allowed or denied a request.
-    setup_errors: Mutex<BTreeMap<&'static str, Option<String>>>,
+    /// The keys of the URLs that have allowed or denied a request.
+    verified: Mutex<BTreeSet<&'static str>>,
 }
 
 /// Asks the service for the permissions of one user.
@@ -60,7 +65,7 @@ impl Service {
             )
             .with_response_limit(RESPONSE_BYTES_MAX),
             cache: Cache::new(auth.cache_ttl, auth.cache_entries_max),
-            setup_errors: Mutex::default(),
+            verified: Mutex::default(),
             config,
         }))
     }
@@ -116,6 +121,19 @@ impl Service {
         form: &Form,
         uses_get: bool,
     ) -> Result<Cached<Verdict>, String> {
+        let request = self.provider.request(self.send((key, url), form, uses_get));
+        let is_kept = |it: &Verdict| it.is_some() || self.caches_refusals;
+        self.cache
+            .fetch(self.key(url, form), request, is_kept)
+            .await
+    }
+
+    async fn send(
+        &self,
+        (key, url): (&'static str, &str),
+        form: &Form,
+        uses_get: bool,
+    ) -> Result<Verdict, String> {
         let build = || {
             if uses_get {
                 form.get(url)
@@ -123,46 +141,32 @@ impl Service {
                 form.post(url)
             }
         };
-        let request = self.provider.request(async {
-            let response = match self.client.send(build()?).await {
-                // The service may have closed an idle connection.
-                Err(Error::Interrupted { .. }) => self.client.send(build()?).await,
-                response => response,
-            };
-            self.read(key, &response.map_err(|it| it.to_string())?)
-        });
-        let is_kept = |it: &Verdict| it.is_some() || self.caches_refusals;
-        self.cache
-            .fetch(self.key(url, form), request, is_kept)
-            .await
-    }
-
-    fn read(&self, key: &'static str, response: &Response<Bytes>) -> Result<Verdict, String> {
-        let result = verdict(response).map_err(|it| format!("{it} (auth_http.{key})"));
-        let is_temporary = matches!(response.status().as_u16(), 408 | 429 | 502..=504);
-        let mut errors = lock(&self.setup_errors);
-        if !is_temporary && errors.get(key).is_none_or(Option::is_some) {
-            errors.insert(key, result.as_ref().err().cloned());
+        let response = match self.client.send(build()?).await {
+            // The service may have closed an idle connection.
+            Err(Error::Interrupted { .. }) => self.client.send(build()?).await,
+            response => response,
+        };
+        let result = response
+            .map_err(|it| it.to_string())
+            .and_then(|it| verdict(&it));
+        if result.is_ok() {
+            lock(&self.verified).insert(key);
         }
-        result
+        result.map_err(|it| format!("{it} (auth_http.{key})"))
     }
 
-    pub(crate) async fn maintain(&self) {
+    pub(crate) async fn maintain(self: &Arc<Self>) {
         self.cache.sweep();
-        if let Some(url) = self
-            .config
-            .user_url
-            .as_ref()
-            .filter(|_| self.provider.is_idle())
-        {
-            _ = self.provider.request(self.probe(url)).await;
-        }
+        let probe = async {
+            self.ping().await?;
+            Ok::<_, String>(self.verify_urls().await)
+        };
+        self.provider.probe(Box::pin(probe)).await;
     }
 
     /// Any response shows that the service runs, except for the errors of a proxy in front of it.
-    /// It does not show that a URL is right, so a URL that has never worked stays reported.
-    pub(crate) async fn probe(&self, url: &str) -> Result<(), String> {
-        let request = Request::options(url)
+    async fn ping(&self) -> Result<(), String> {
+        let request = Request::options(self.config.user_url.as_deref().unwrap_or_default())
             .body(Bytes::new())
             .map_err(|it| it.to_string())?;
         let response = self
@@ -172,11 +176,55 @@ impl Service {
             .map_err(|it| it.to_string())?;
         match response.status().as_u16() {
             502..=504 => verdict(&response).map(drop),
-            _ => lock(&self.setup_errors)
-                .values()
-                .find_map(Clone::clone)
-                .map_or(Ok(()), Err),
+            _ => Ok(()),
         }
+    }
+
+    /// Sends a complete request to each URL that has never worked. `OPTIONS` cannot reveal a wrong
+    /// path, because many frameworks respond to it in the same way for all paths.
+    async fn verify_urls(self: &Arc<Self>) -> Result<(), String> {
+        let config = &self.config;
+        // The password is secret, because a service may create an account at its first login.
+        let password = u128::from_le_bytes(self.cache.key(&[])).to_string();
+        let login = Form::default()
+            .with("username", PROBE_NAME)
+            .with("password", password);
+        let uses_get = config.uses_get && config.allows_password_in_url;
+        let user = Permissions {
+            service: Arc::clone(self),
+            user: PROBE_NAME.into(),
+            tags: String::new(),
+            address: IpAddr::from([127, 0, 0, 1]),
+        };
+        let mut checks =
+            vec![self.verify_url(("user_path", config.user_url.as_deref(), login), uses_get)];
+        let (access, key) = (Access::Read, PROBE_NAME.as_bytes());
+        let queue = Need::Resource(access, Resource::Queue(key));
+        let topic = Need::Topic {
+            access,
+            exchange: b"amq.topic",
+            key,
+        };
+        for need in [None, Some(queue), Some(topic)] {
+            let question = Question::new(&"/".into(), need.map(OwnedNeed::from));
+            checks.push(self.verify_url(user.request(&question), config.uses_get));
+        }
+        let results = join_all(checks).await;
+        results.into_iter().collect()
+    }
+
+    async fn verify_url(
+        &self,
+        (key, url, form): (&'static str, Option<&str>, Form),
+        uses_get: bool,
+    ) -> Result<(), String> {
+        let Some(url) = url.filter(|_| !lock(&self.verified).contains(key)) else {
+            return Ok(());
+        };
+        let sent = self.send((key, url), &form, uses_get).await;
+        sent.map(drop).map_err(|it| {
+            format!("{it}; the URL must respond with deny for the user '{PROBE_NAME}'")
+        })
     }
 }
 

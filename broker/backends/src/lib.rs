@@ -197,7 +197,7 @@ impl Backends {
         join3(
             OptionFuture::from(self.oauth2.as_ref().map(OAuth2::maintain)),
             OptionFuture::from(self.ldap.as_deref().map(Directory::maintain)),
-            OptionFuture::from(self.http.as_deref().map(Service::maintain)),
+            OptionFuture::from(self.http.as_ref().map(Service::maintain)),
         )
         .await;
     }

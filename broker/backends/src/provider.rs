@@ -13,7 +13,7 @@ pub type TlsLoader = fn(&Tls) -> Result<rustls::ClientConfig, String>;
 
 /// The minimum time between two warnings about one provider.
 const WARNING_PERIOD: Duration = Duration::from_secs(30);
-/// A provider is probed only if no request has shown its state for this long.
+/// A working provider is probed only if no request has shown its state for this long.
 const IDLE_AFTER: Duration = Duration::from_secs(10);
 
 pub(crate) struct Provider {
@@ -30,8 +30,23 @@ pub(crate) struct Provider {
 struct State {
     checked_at: Option<Instant>,
     failure: Option<String>,
+    /// The result of the last check of the settings. Successful requests do not replace it,
+    /// because they may not depend on the wrong setting.
+    setup: Option<Result<(), String>>,
     warned_at: Option<Instant>,
     is_hanging: bool,
+}
+
+impl State {
+    fn problem(&self) -> Option<&str> {
+        match (&self.failure, &self.setup) {
+            (Some(cause), _) | (_, Some(Err(cause))) => Some(cause.as_str()),
+            _ => self
+                .checked_at
+                .is_none()
+                .then_some("it has not responded yet"),
+        }
+    }
 }
 
 /// No code panics while it holds one of this crate's locks.
@@ -43,7 +58,7 @@ impl Provider {
     pub(crate) fn new(name: String, timeout: Duration, requests_max: usize) -> Self {
         describe_gauge!(
             "warren_auth_provider_up",
-            "1 if the last request to the provider succeeded"
+            "1 if the last request to the provider and the check of its settings succeeded"
         );
         describe_counter!(
             "warren_auth_provider_requests_total",
@@ -87,18 +102,28 @@ impl Provider {
         let (mut state, now) = (lock(&self.state), Instant::now());
         self.requests.increment(1);
         self.failures.increment(failure.is_some().into());
-        self.up.set(u8::from(failure.is_none()));
         (state.checked_at, state.failure) = (Some(now), failure.cloned());
         state.is_hanging = failure.is_some() && now >= began + self.timeout / 2;
-        if let Some(cause) = failure
+        self.report(&mut state, now);
+    }
+
+    pub(crate) fn record_setup(&self, result: Result<(), String>) {
+        let mut state = lock(&self.state);
+        state.setup = Some(result);
+        self.report(&mut state, Instant::now());
+    }
+
+    fn report(&self, state: &mut State, now: Instant) {
+        self.up.set(u8::from(state.problem().is_none()));
+        if let Some(cause) = state.problem()
             && state.warned_at.is_none_or(|at| now >= at + WARNING_PERIOD)
         {
-            state.warned_at = Some(now);
             tracing::warn!(
                 provider = self.name,
                 cause,
                 "authentication provider is unavailable"
             );
+            state.warned_at = Some(now);
         }
     }
 
@@ -108,23 +133,27 @@ impl Provider {
         lock(&self.state).is_hanging
     }
 
-    pub(crate) fn is_idle(&self) -> bool {
-        lock(&self.state)
-            .checked_at
-            .is_none_or(|at| at.elapsed() >= IDLE_AFTER)
+    /// Runs a probe if the provider is idle, or if its settings are not known to work. The outer
+    /// error is an outage, and the inner one a wrong setting.
+    pub(crate) async fn probe(
+        &self,
+        probe: impl Future<Output = Result<Result<(), String>, String>>,
+    ) {
+        if self.needs_probe()
+            && let Ok(setup) = self.request(probe).await
+        {
+            self.record_setup(setup);
+        }
+    }
+
+    fn needs_probe(&self) -> bool {
+        let state = lock(&self.state);
+        state.setup != Some(Ok(())) || state.checked_at.is_none_or(|at| at.elapsed() >= IDLE_AFTER)
     }
 
     pub(crate) fn problem(&self) -> Option<String> {
         let state = lock(&self.state);
-        let unchecked = state
-            .checked_at
-            .is_none()
-            .then_some("it has not responded yet");
-        Some(format!(
-            "{}: {}",
-            self.name,
-            state.failure.as_deref().or(unchecked)?
-        ))
+        Some(format!("{}: {}", self.name, state.problem()?))
     }
 }
 

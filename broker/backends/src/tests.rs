@@ -375,21 +375,64 @@ async fn rejected_request_denies_a_permission_and_is_reported() {
 }
 
 #[tokio::test]
-async fn probe_fails_while_a_url_has_only_returned_errors() {
-    let server = mock::Server::start(None, |request| {
-        let is_served = request.body().ends_with(b"=served");
-        mock::response(if is_served { 200 } else { 404 }, "deny")
-    });
-    let server = server.await.expect("listens");
-    let url = format!("http://{}/", server.address);
-    let backends = backends(&[("auth_backends", "http"), ("auth_http.user_path", &url)]);
-    let service = backends.http.as_ref().expect("is configured");
-    for (password, is_reported) in [("a", true), ("served", false), ("b", false)] {
-        log_in(&backends, "ann", password).await.expect_err("fails");
-        let probed = service.probe(&url).await;
-        assert_eq!(
-            probed.err().map(|it| it.contains("user_path")),
-            is_reported.then_some(true)
+async fn wrong_url_is_reported_without_a_request_and_until_it_works() {
+    let keys = ["user", "vhost", "resource", "topic"].map(|it| format!("auth_http.{it}_path"));
+    for wrong in &keys {
+        let missing = Arc::new(Mutex::new(format!("/{wrong}")));
+        let shared = Arc::clone(&missing);
+        let server = mock::Server::start(None, move |request| {
+            let is_missing = request.uri().path() == lock(&shared).as_str();
+            mock::response(if is_missing { 404 } else { 200 }, "deny")
+        });
+        let server = server.await.expect("listens");
+        let urls = keys
+            .each_ref()
+            .map(|it| format!("http://{}/{it}", server.address));
+        let mut settings = vec![
+            ("auth_backends", "http"),
+            ("auth_http.request_timeout", "20s"),
+        ];
+        settings.extend(
+            keys.iter()
+                .zip(&urls)
+                .map(|it| (it.0.as_str(), it.1.as_str())),
         );
+        let backends = backends(&settings);
+        backends.maintain().await;
+        assert!(backends.problems().concat().contains(wrong.as_str()));
+        log_in(&backends, "ann", "x").await.expect_err("is denied");
+        assert!(backends.problems().concat().contains(wrong.as_str()));
+        lock(&missing).clear();
+        backends.maintain().await;
+        assert_eq!(backends.problems().concat(), "");
+    }
+}
+
+#[tokio::test]
+async fn sign_on_without_endpoints_is_reported_although_the_keys_work() {
+    let backends = oauth2(&[
+        ("management.oauth_enabled", "true"),
+        ("management.oauth_client_id", "console"),
+    ]);
+    backends.maintain().await;
+    assert!(
+        backends
+            .problems()
+            .concat()
+            .contains("authorization_endpoint")
+    );
+}
+
+#[tokio::test]
+async fn configured_name_claims_replace_the_default_ones() {
+    let key = "auth_oauth2.preferred_username_claims";
+    let token = with_claims(json!({"sub": null, "client_id": "app"}));
+    for (backends, name) in [
+        (oauth2(&[]), "app"),
+        (oauth2(&[(key, "email")]), "unknown"),
+        (oauth2(&[(key, "client_id")]), "app"),
+    ] {
+        let user = log_in(&backends, "", &token).await.expect("is valid");
+        assert_eq!(&*user.name, name);
     }
 }

@@ -208,10 +208,9 @@ impl Directory {
     ) -> Result<Reply, String> {
         match self.pool.run(account, Some(search)).await? {
             Reply::Refused(code) => Err(service_refused(account, code)),
-            Reply::Missing if self.config.lookup_attribute.is_some() => Err(format!(
-                "dn_lookup_base '{}' does not exist or is not readable",
-                search.base
-            )),
+            Reply::Missing if self.config.lookup_attribute.is_some() => {
+                Err(missing_base("dn_lookup_base", search.base))
+            }
             reply => Ok(reply),
         }
     }
@@ -222,14 +221,12 @@ impl Directory {
         self.pool.close_idle(Duration::from_millis(
             self.config.idle_timeout.unwrap_or(u64::MAX),
         ));
-        if self.provider.is_idle() {
-            _ = self.provider.request(self.probe()).await;
-        }
+        self.provider.probe(Box::pin(self.probe())).await;
     }
 
-    /// Binds with each service account, and reads the base of the search for users. Without such an
+    /// Binds with each service account, and reads the bases of the searches. Without such an
     /// account, any response to an anonymous bind suffices.
-    async fn probe(&self) -> Result<(), String> {
+    async fn probe(&self) -> Result<Result<(), String>, String> {
         let accounts = Vec::from_iter(
             self.config
                 .lookup_account
@@ -241,19 +238,37 @@ impl Directory {
         }
         for account in accounts {
             if let Reply::Refused(code) = self.pool.run(account, None).await? {
-                return Err(service_refused(account, code));
+                return Ok(Err(service_refused(account, code)));
             }
         }
         let config = &self.config;
-        if let (Some(account), Some(_), Some(base)) = (
-            &config.lookup_account,
-            &config.lookup_attribute,
-            &config.lookup_base,
-        ) {
-            self.search_as_service(account, &entry(base)).await?;
+        let (lookup, query) = (
+            config.lookup_account.as_ref(),
+            config.query_account.as_ref(),
+        );
+        let user_base = config
+            .lookup_attribute
+            .as_ref()
+            .and(config.lookup_base.as_ref());
+        for (key, account, base) in [
+            ("dn_lookup_base", lookup, user_base),
+            ("group_lookup_base", query, config.group_base.as_ref()),
+        ] {
+            if let Some((account, base)) = account.zip(base)
+                && matches!(
+                    self.pool.run(account, Some(&entry(base))).await?,
+                    Reply::Missing
+                )
+            {
+                return Ok(Err(missing_base(key, base)));
+            }
         }
-        Ok(())
+        Ok(Ok(()))
     }
+}
+
+fn missing_base(key: &str, base: &str) -> String {
+    format!("{key} '{base}' does not exist or is not readable")
 }
 
 fn service_refused(account: &Account, code: u32) -> String {

@@ -135,6 +135,17 @@ impl OAuth2 {
 
     pub(crate) async fn maintain(&self) {
         join_all(self.issuers.values().map(Issuer::maintain)).await;
+        for issuer in self.issuers.values() {
+            let mut result = Ok(());
+            for sign_on in &self.sign_ons {
+                if result.is_ok() && Arc::ptr_eq(&sign_on.issuer, issuer) {
+                    result = sign_on.check_endpoints().await;
+                }
+            }
+            issuer
+                .provider
+                .record_setup(result.map_err(|it| format!("single sign-on is {it}")));
+        }
     }
 
     pub(crate) fn providers(&self) -> impl Iterator<Item = &Provider> {

@@ -28,7 +28,7 @@ const REQUESTS_MAX: usize = 16;
 /// One choice on the login page.
 pub struct SignOn {
     config: console::Client,
-    issuer: Arc<Issuer>,
+    pub(super) issuer: Arc<Issuer>,
     discovery: Cache<Arc<Value>>,
     permits: Semaphore,
 }
@@ -93,6 +93,16 @@ impl SignOn {
                 "the provider has no {name} with https; set auth_oauth2.{name}"
             ))),
         }
+    }
+
+    /// Checks that the endpoints of a sign-on are configured or can be discovered.
+    pub(super) async fn check_endpoints(&self) -> Result<(), Failure> {
+        let config = &self.issuer.config;
+        self.endpoint("authorization_endpoint", config.authorization_url.as_ref())
+            .await?;
+        self.endpoint("token_endpoint", config.token_url.as_ref())
+            .await
+            .map(drop)
     }
 
     /// The page at which the user logs in.
