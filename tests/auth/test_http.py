@@ -7,11 +7,11 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
-from threading import Event
+from threading import Event, Timer
 
 import pytest
 
-from clients import allows, basic, connect, http, is_reported_down, mqtt, mqtt_packet, prepare, stomp
+from clients import GUEST, allows, basic, connect, http, is_reported_down, mqtt, mqtt_packet, prepare, stomp
 from servers import HOST, Broker, Form, eventually, service_settings, warren, web_service
 
 
@@ -24,6 +24,8 @@ class Service:
         self.running.set()
 
     def respond(self, path: str, form: Form) -> tuple[int, str]:
+        if form["username"] == "warren-health-check":
+            return 200, "deny"
         self.seen.append((path, form))
         self.running.wait()
         return 200, "deny" if self.denied & set(form.values()) else "allow management" if path == "/user" else "allow"
@@ -101,14 +103,35 @@ def test_first_backend_that_accepts_a_login_decides_its_rights(service: Service)
     assert http(broker, "GET /api/users", guest).status == 401
 
 
-def test_denied_internal_user_passes_a_slow_service_before_its_timeout(service: Service) -> None:
-    broker, guest = service.start("0"), basic("guest", "guest")
+def test_internal_user_passes_a_slow_service_until_that_has_accepted_its_login(service: Service) -> None:
+    broker, bob = service.start("0"), basic("bob", "x")
+    http(broker, "PUT /api/users/bob", GUEST, {"password": "x", "tags": "administrator"})
     service.running.clear()
-    assert http(broker, "GET /api/users", guest).status == 200
+    assert http(broker, "GET /api/users", bob).status == 200
     assert not is_reported_down(broker, "http")
-    service.denied.remove("guest")
     service.running.set()
-    eventually(lambda: http(broker, "GET /api/users", guest).status == 401)
+    eventually(lambda: http(broker, "GET /api/users", bob).status == 401)
+    service.running.clear()
+    Timer(1, service.running.set).start()
+    assert http(broker, "GET /api/users", bob).status == 401
+
+
+def test_running_consumer_is_cancelled_after_a_revocation(service: Service) -> None:
+    channel = connect(service.start("0"), "ann", "x").channel()
+    channel.basic_consume("q", lambda *_: None)
+    service.denied.add("q")
+    eventually(lambda: channel.connection.process_data_events() or not channel.consumer_tags)
+    assert channel.is_open
+
+
+def test_mistyped_path_is_reported_before_its_first_use(tmp_path: Path) -> None:
+    with (
+        web_service(lambda path, _form: (404 if path == "/topic" else 200, "allow")) as url,
+        warren(tmp_path, f"auth_backends.1 = http\n{service_settings(url)}") as broker,
+    ):
+        eventually(lambda: "auth_http.topic_path" in broker.command("problem", "list").stdout)
+        assert allows(broker, "ann", "x", "open /") and is_reported_down(broker, "http")
+        assert "auth_http.topic_path" in broker.command("doctor").stdout
 
 
 def test_first_internal_login_passes_two_hanging_providers(tmp_path: Path) -> None:

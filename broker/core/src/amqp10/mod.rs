@@ -35,7 +35,8 @@ use self::terminus::Setup;
 use crate::auth::LoginError;
 use crate::auth::external::EXPIRED_TEXT;
 use crate::client::{
-    Cause, Client, ClientSession, EntryError, Handler, Lifecycle as _, Outgoing, SessionInfo, State,
+    Cause, Client, ClientSession, EntryError, Handler, Lifecycle as _, Outgoing, OwnedNeed,
+    SessionInfo, State,
 };
 use crate::dispatch::publish::ConfirmRun;
 use crate::endpoint::consumer::Consumers;
@@ -278,6 +279,12 @@ impl Handler for Amqp10Session {
 
     fn consumer_forbidden(&mut self, number: u32, error: Exception, cx: &mut StepContext<'_, '_>) {
         self.fail_link(self.link_of(number), &error.into(), cx);
+    }
+
+    fn standing_needs(&self, cx: &StepContext<'_, '_>) -> Vec<OwnedNeed> {
+        let mut needs = self.client.endpoint.consumer_needs(cx);
+        needs.extend(self.exchange_needs(cx));
+        needs
     }
 
     fn permissions_changed(&mut self, cx: &mut StepContext<'_, '_>) {

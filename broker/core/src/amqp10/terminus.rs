@@ -10,7 +10,7 @@ use super::address::{self, Address};
 use super::fault::Stop;
 use super::publish::Destination;
 use crate::auth::access::{Access, Resource};
-use crate::client::{Need, Started};
+use crate::client::{Need, OwnedNeed, Started};
 use crate::definitions::{Bind, DeclareQueue, DestinationKind};
 use crate::dispatch::reply_address;
 use crate::endpoint::context::StepContext;
@@ -119,11 +119,24 @@ impl Amqp10Session {
         }
     }
 
+    /// The permissions for the exchanges and topics that are sources of links.
+    pub(super) fn exchange_needs(&self, cx: &StepContext<'_, '_>) -> Vec<OwnedNeed> {
+        let mut needs = Vec::new();
+        for link in self.links.iter().filter(|it| it.state.own_queue.is_some()) {
+            if let Some(Address::Exchange(exchange, Some(key))) =
+                Address::parse_v1(&link.state.address)
+            {
+                needs.extend(
+                    self.client
+                        .source_needs(exchange.as_bytes(), key.as_bytes(), cx),
+                );
+            }
+        }
+        needs
+    }
+
     /// Detaches the links whose source is an exchange or topic that the user may no longer read.
     pub(super) fn recheck_exchange_sources(&mut self, cx: &mut StepContext<'_, '_>) {
-        if self.client.endpoint.asks_backend() {
-            return;
-        }
         let links = self.links.iter().filter(|it| it.state.own_queue.is_some());
         let sources = Vec::from_iter(links.map(|it| (it.state.number(), it.state.address.clone())));
         for (link, address) in sources {

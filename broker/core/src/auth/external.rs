@@ -84,6 +84,8 @@ pub struct Inquiry {
     pub authorizer: Arc<dyn Authorizer>,
     pub question: Question,
     pub token: Token,
+    /// The question belongs to the periodic review of a connection, so no client waits for it.
+    pub is_review: bool,
 }
 
 impl Question {

@@ -6,7 +6,7 @@ use warren_cluster_core::batch::Outcome;
 use warren_protocol::ReplyCode;
 
 use super::login::{self, Stage};
-use super::{Cause, Handler, Lifecycle as _, Outgoing, renewal};
+use super::{Cause, Handler, Lifecycle as _, Outgoing, renewal, review};
 use crate::auth::external::Decision;
 use crate::endpoint::channel_of;
 use crate::endpoint::context::StepContext;
@@ -89,6 +89,9 @@ fn take_decision(
     if client.pending_login().is_some() {
         return login::resume_entry(session, decision, cx);
     }
+    if client.is_review(token) {
+        return review::take_decision(session, decision, cx);
+    }
     if client.operations.contains_key(&token) {
         return respond(session, token, Response::Authorized(decision), cx);
     }
@@ -103,7 +106,7 @@ fn take_decision(
 }
 
 /// Closes the connection at the node's request. An unauthenticated client does not learn why.
-fn force_close(session: &mut impl Handler, text: &str, cx: &mut StepContext<'_, '_>) {
+pub(super) fn force_close(session: &mut impl Handler, text: &str, cx: &mut StepContext<'_, '_>) {
     let client = session.client_mut();
     let pending = client.pending_login();
     if pending.is_some_and(|it| !it.is_authenticated()) {

@@ -8,7 +8,7 @@
 use warren_cluster_core::ids::NodeId;
 use warren_protocol::{Properties, Property};
 
-use super::{Client, Handler, Need};
+use super::{Client, Handler, Need, OwnedNeed};
 use crate::auth::access::{Access, Resource};
 use crate::definitions::ExchangeKind;
 use crate::endpoint::context::StepContext;
@@ -159,25 +159,49 @@ impl<P> Client<P> {
         allowed
     }
 
-    /// Checks that the user may read the messages of an exchange that match a binding key.
-    pub(crate) fn check_source(
+    /// Checks a permission that was granted earlier. It lasts until a remote backend denies it.
+    pub(crate) fn recheck(
         &mut self,
+        need: Need<'_>,
+        cx: &StepContext<'_, '_>,
+    ) -> Result<(), Exception> {
+        if self.endpoint.is_undecided(need) {
+            return Ok(());
+        }
+        self.check(need, cx)
+    }
+
+    /// The permissions for reading the messages of an exchange that match a binding key.
+    pub(crate) fn source_needs(
+        &self,
         exchange: &[u8],
         key: &[u8],
-        cx: &mut StepContext<'_, '_>,
-    ) -> Result<(), Exception> {
+        cx: &StepContext<'_, '_>,
+    ) -> Vec<OwnedNeed> {
         let access = Access::Read;
-        self.check(Need::Resource(access, Resource::Exchange(exchange)), cx)?;
-        let found = cx.vhost(&self.endpoint, exchange)?.exchange(exchange);
+        let mut needs = vec![Need::Resource(access, Resource::Exchange(exchange)).into()];
+        let vhost = cx.env.topology.vhost(self.endpoint.vhost_name());
+        let found = vhost.and_then(|it| it.exchange(exchange));
         if found.is_some_and(|it| it.row.routes_as() == ExchangeKind::Topic) {
             let need = Need::Topic {
                 access,
                 exchange,
                 key,
             };
-            self.check(need, cx)?;
+            needs.push(need.into());
         }
-        Ok(())
+        needs
+    }
+
+    /// Checks that the user still has the permissions of [`Self::source_needs`].
+    pub(crate) fn check_source(
+        &mut self,
+        exchange: &[u8],
+        key: &[u8],
+        cx: &StepContext<'_, '_>,
+    ) -> Result<(), Exception> {
+        let needs = self.source_needs(exchange, key, cx);
+        needs.iter().try_for_each(|it| self.recheck(it.get(), cx))
     }
 
     #[inline]

@@ -4,7 +4,7 @@ use warren_cluster_core::batch::Outcome;
 use warren_cluster_core::ids::Instant;
 use warren_protocol::ReplyCode;
 
-use super::{Client, EntryError, Lifecycle as _, Outgoing, SessionInfo};
+use super::{Client, EntryError, Lifecycle as _, Outgoing, OwnedNeed, SessionInfo};
 use crate::auth::LoginError;
 use crate::auth::external::EXPIRED_TEXT;
 use crate::dispatch::publish::ConfirmRun;
@@ -160,6 +160,11 @@ pub(crate) trait Handler: Send + Sized + 'static {
     fn consumer_forbidden(&mut self, _number: u32, error: Exception, cx: &mut StepContext<'_, '_>) {
         self.requeue_all(cx);
         self.report(error, Cause::Other, cx);
+    }
+
+    /// The permissions that the connection keeps using without further requests.
+    fn standing_needs(&self, cx: &StepContext<'_, '_>) -> Vec<OwnedNeed> {
+        self.client().endpoint.consumer_needs(cx)
     }
 
     /// Repeats the protocol's own checks, because the user's permissions in the vhost have changed.

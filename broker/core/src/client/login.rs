@@ -443,6 +443,7 @@ pub(super) fn enter(
         authorizer,
         question,
         token,
+        is_review: false,
     })));
     Ok(())
 }
@@ -488,6 +489,7 @@ fn complete_entry(
         return Err(refusal);
     }
     client.schedule_expiry(cx.now);
+    client.schedule_review(cx.now);
     announce_connection(session, cx);
     let client = session.client_mut();
     if !client.is_counted {

@@ -25,6 +25,7 @@ mod options;
 mod outbox;
 mod pause;
 mod renewal;
+mod review;
 mod steps;
 mod stream_arguments;
 pub(crate) mod stream_filters;
@@ -61,7 +62,7 @@ pub use self::options::SessionOptions;
 pub use self::outbox::{BY_REFERENCE_BYTES, Outbox};
 pub use self::steps::ClientSession;
 pub(crate) use self::subscribe::Subscribe;
-pub(crate) use crate::auth::need::Need;
+pub(crate) use crate::auth::need::{Need, OwnedNeed};
 pub(crate) use crate::endpoint::consumer::deliver::Admission;
 
 /// The RabbitMQ version that the server reports. Clients select features by it.

@@ -81,8 +81,6 @@ pub(super) fn complete(
     }
     let result = client.replace_login(checked, cx);
     session.renewed(result, cx);
-    if !session.client().endpoint.asks_backend() {
-        events::recheck_permissions(session, cx);
-    }
+    events::recheck_permissions(session, cx);
     session.wake(cx);
 }

@@ -7,7 +7,7 @@ use warren_cluster_core::ids::Instant;
 use super::heartbeat::Due;
 use super::lifecycle::poll_drain;
 use super::login::{self, Stage};
-use super::{Cause, Client, Handler, Lifecycle as _, Phase};
+use super::{Cause, Client, Handler, Lifecycle as _, Phase, review};
 use crate::endpoint::context::StepContext;
 use crate::endpoint::flow::earliest;
 
@@ -21,7 +21,7 @@ pub(super) fn next(session: &impl Handler) -> Option<Instant> {
     match &client.phase {
         Phase::Open => {
             let own = earliest(client.heartbeat.timeout(), client.trim_at());
-            let own = earliest(own, client.expires_at());
+            let own = earliest(own, earliest(client.expires_at(), client.review_at()));
             earliest(earliest(own, client.endpoint.timeout()), session.deadline())
         }
         Phase::Handshake(login) => Some(login.deadline),
@@ -59,6 +59,7 @@ pub(super) fn run(session: &mut impl Handler, cx: &mut StepContext<'_, '_>) {
             session.expired(cx);
         }
         Phase::Open => {
+            review::poll(session, cx);
             poll_heartbeat(session, cx);
             poll_definitions(session, cx);
             check_waits(session, cx);

@@ -39,11 +39,22 @@ pub(crate) struct ExternalAccess {
     /// A new token that the driver has not taken yet.
     pub(crate) unchecked: Option<Box<LoginRequest>>,
     rules: Box<[Rule]>,
-    decisions: Decisions,
+    pub(crate) decisions: Decisions,
+    pub(crate) review: Review,
     /// The questions in flight.
     asked: Vec<(Token, OwnedNeed)>,
     /// The question for which input is waiting.
     awaited: Option<Token>,
+}
+
+/// The progress of a connection's periodic review (`client/review.rs`).
+#[derive(Debug, Default)]
+pub(crate) struct Review {
+    pub(crate) due_at: Option<Instant>,
+    /// The remaining questions, which are asked from the end. `None` stands for the vhost.
+    pub(crate) remaining: Vec<Option<OwnedNeed>>,
+    /// The token of the last remaining question, while it is in flight.
+    pub(crate) asked: Option<Token>,
 }
 
 impl ExternalAccess {
@@ -55,6 +66,7 @@ impl ExternalAccess {
             unchecked: None,
             rules: Box::default(),
             decisions: Decisions::default(),
+            review: Review::default(),
             asked: Vec::new(),
             awaited: None,
         });
@@ -161,6 +173,12 @@ impl Endpoint {
         access.is_some_and(|it| it.user.authorizer().is_some())
     }
 
+    /// Whether a check would fail only because the session has no decision of its backend.
+    pub(crate) fn is_undecided(&self, need: Need<'_>) -> bool {
+        let access = self.principal.external_permissions();
+        access.is_some_and(|it| it.allows(need).is_none())
+    }
+
     /// Whether input has to wait for a decision, or for the check of a new token.
     #[inline]
     pub(crate) fn awaits_backend(&self) -> bool {
@@ -237,6 +255,7 @@ impl Endpoint {
                 authorizer,
                 question,
                 token,
+                is_review: false,
             };
             cx.work.items.push(Item::Authorize(Box::new(inquiry)));
         }

@@ -13,7 +13,7 @@ use super::context::StepContext;
 use super::event::{Deletion, UserVhosts, password_changed};
 use super::external::ExternalAccess;
 use crate::auth::access::{self, Access, Resource};
-use crate::auth::need::Need;
+use crate::auth::need::{Need, OwnedNeed};
 use crate::auth::subject::Subject;
 use crate::definitions::QueueKind;
 use crate::exception::{Exception, resource};
@@ -231,12 +231,30 @@ impl Endpoint {
 
     /// The holder numbers of the consumers that have lost their read permission, with the errors.
     pub(crate) fn forbidden_consumers(&self, cx: &StepContext<'_, '_>) -> Vec<(u32, Exception)> {
-        let holders = self.holders.iter();
-        let consumers = holders.filter(|it| !it.detached && !it.tag.as_bytes().is_empty());
-        let forbidden = consumers.filter_map(|it| {
-            let queue = cx.env.topology.queue(it.queue)?;
-            Some((it.number, self.may_read_queue(cx, &queue.name).err()?))
+        let forbidden = self.consumers().filter_map(|(number, queue)| {
+            let name = &cx.env.topology.queue(queue)?.name;
+            let error = self.may_read_queue(cx, name).err()?;
+            (!self.is_undecided(read_need(name))).then_some((number, error))
         });
         forbidden.collect()
     }
+
+    /// The permissions for the queues of the running consumers.
+    pub(crate) fn consumer_needs(&self, cx: &StepContext<'_, '_>) -> Vec<OwnedNeed> {
+        let queues = self
+            .consumers()
+            .filter_map(|it| cx.env.topology.queue(it.1));
+        queues.map(|it| read_need(&it.name).into()).collect()
+    }
+
+    /// The holder number and the queue of each running consumer.
+    fn consumers(&self) -> impl Iterator<Item = (u32, QueueId)> {
+        let holders = self.holders.iter();
+        let consumers = holders.filter(|it| !it.detached && !it.tag.as_bytes().is_empty());
+        consumers.map(|it| (it.number, it.queue))
+    }
+}
+
+fn read_need(queue: &[u8]) -> Need<'_> {
+    Need::Resource(Access::Read, Resource::Queue(queue))
 }

@@ -10,9 +10,12 @@ use warren_protocol::ReplyCode;
 use warren_protocol::mqtt::Reason;
 
 use super::failure::Failure;
+use super::subscribe::TO_RECEIVE;
 use super::{CHANNEL, MqttSession};
 use crate::auth::LoginError;
-use crate::client::{Cause, Client, EntryError, Handler, Lifecycle as _, Outgoing, SessionInfo};
+use crate::client::{
+    Cause, Client, EntryError, Handler, Lifecycle as _, Outgoing, OwnedNeed, SessionInfo,
+};
 use crate::dispatch::publish::ConfirmRun;
 use crate::endpoint::channel_of;
 use crate::endpoint::consumer::Consumers;
@@ -253,6 +256,12 @@ impl Handler for MqttSession {
 
     /// Permissions apply to RabbitMQ's queue names and to topics, and not to the consumed queues.
     fn consumer_forbidden(&mut self, _: u32, _: Exception, _: &mut StepContext<'_, '_>) {}
+
+    fn standing_needs(&self, _: &StepContext<'_, '_>) -> Vec<OwnedNeed> {
+        let subscriptions = self.subscriptions.all().iter();
+        let needs = subscriptions.flat_map(|it| self.subscription_needs(it, TO_RECEIVE));
+        needs.chain(self.needs_of_will()).collect()
+    }
 
     fn permissions_changed(&mut self, cx: &mut StepContext<'_, '_>) {
         (self.must_recheck, self.unmatched) = (true, None);

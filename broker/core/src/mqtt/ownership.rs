@@ -13,7 +13,7 @@ use super::failure::Failure;
 use super::subscribe::permission_name;
 use super::{CHANNEL, MqttSession};
 use crate::auth::access::{Access, Resource};
-use crate::client::{Lifecycle as _, Need, Started};
+use crate::client::{Lifecycle as _, Need, OwnedNeed, Started};
 use crate::definitions::mqtt::session_queue;
 use crate::dispatch::mqtt::{Connect, SessionStore};
 use crate::dispatch::wills;
@@ -228,15 +228,19 @@ impl MqttSession {
         ))
     }
 
-    /// Cancels the will and fails if the user may no longer publish it. A remote backend decides
-    /// only once, because a connection that is ending cannot wait for it.
+    pub(super) fn needs_of_will(&self) -> impl Iterator<Item = OwnedNeed> {
+        let key = self.ownership.as_ref().and_then(|it| it.will_key.as_ref());
+        let needs = key.map(|it| will_needs(&self.options.exchange, it));
+        needs.into_iter().flatten().map(OwnedNeed::from)
+    }
+
+    /// Cancels the will and fails if the user may no longer publish it.
     pub(super) fn recheck_will(&mut self, cx: &StepContext<'_, '_>) -> Result<(), Failure> {
         if let Some(ownership) = &mut self.ownership
-            && !self.client.endpoint.asks_backend()
             && let Some(key) = ownership.will_key.take()
         {
             for need in will_needs(&self.options.exchange, &key) {
-                self.client.check(need, cx)?;
+                self.client.recheck(need, cx)?;
             }
             ownership.will_key = Some(key);
         }

@@ -15,7 +15,7 @@ use super::reconcile::{Changes, Reconciliation};
 use super::subscriptions::{Subscription, is_shared, is_valid_filter};
 use super::{MqttSession, keys};
 use crate::auth::access::{Access, Resource};
-use crate::client::Need;
+use crate::client::{Need, OwnedNeed};
 use crate::definitions::DestinationKind;
 use crate::endpoint::context::StepContext;
 use crate::exception::Exception;
@@ -51,13 +51,11 @@ pub(super) fn permission_name(client_id: &str, qos: QoS) -> Vec<u8> {
 }
 
 impl MqttSession {
-    /// Checks the permissions for a subscription. Returns `None` if the check has to wait.
-    pub(super) fn authorize(
-        &mut self,
+    pub(super) fn subscription_needs(
+        &self,
         subscription: &Subscription,
         on_queue: &[Access],
-        cx: &mut StepContext<'_, '_>,
-    ) -> Option<Result<(), Exception>> {
+    ) -> Vec<OwnedNeed> {
         let queue = permission_name(&self.terms.client_id, subscription.options.qos);
         let (filter, mut key) = (topic::split_shared(&subscription.filter).1, Vec::new());
         keys::push_routing_key(filter, self.options.sparkplug, &mut key);
@@ -72,6 +70,18 @@ impl MqttSession {
             exchange,
             key: &key,
         });
+        needs.into_iter().map(OwnedNeed::from).collect()
+    }
+
+    /// Checks the permissions for a subscription. Returns `None` if the check has to wait.
+    pub(super) fn authorize(
+        &mut self,
+        subscription: &Subscription,
+        on_queue: &[Access],
+        cx: &mut StepContext<'_, '_>,
+    ) -> Option<Result<(), Exception>> {
+        let owned = self.subscription_needs(subscription, on_queue);
+        let needs = Vec::from_iter(owned.iter().map(OwnedNeed::get));
         let may_start = self.client.may_start_request(&needs, cx);
         may_start.then(|| {
             needs

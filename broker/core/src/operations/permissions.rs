@@ -57,6 +57,7 @@ impl Step<'_, '_> {
                             authorizer,
                             question,
                             token,
+                            is_review: false,
                         })
                     });
                     external::unavailable()

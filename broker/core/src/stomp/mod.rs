@@ -33,7 +33,7 @@ use self::subscribe::Subscription;
 use self::transaction::Transaction;
 use crate::auth::LoginError;
 use crate::client::{
-    Cause, Channel, Client, EntryError, Handler, Lifecycle as _, Outgoing, SessionInfo,
+    Cause, Channel, Client, EntryError, Handler, Lifecycle as _, Outgoing, OwnedNeed, SessionInfo,
 };
 use crate::dispatch::publish::ConfirmRun;
 use crate::endpoint::consumer::Consumers;
@@ -204,6 +204,12 @@ impl Handler for StompSession {
 
     fn fail(&mut self, error: Exception, _cause: Cause, cx: &mut StepContext<'_, '_>) {
         self.refuse(&error.into(), None, cx);
+    }
+
+    fn standing_needs(&self, cx: &StepContext<'_, '_>) -> Vec<OwnedNeed> {
+        let mut needs = self.client.endpoint.consumer_needs(cx);
+        needs.extend(self.exchange_needs(cx));
+        needs
     }
 
     fn permissions_changed(&mut self, cx: &mut StepContext<'_, '_>) {

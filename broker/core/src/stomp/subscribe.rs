@@ -15,7 +15,7 @@ use super::input::{Stop, pass};
 use super::queues::{Stage, is_durable, private_queue};
 use super::{CHANNEL, StompSession, Wait};
 use crate::auth::access::{Access, Resource};
-use crate::client::{Need, Outgoing, Started, Subscribe};
+use crate::client::{Need, Outgoing, OwnedNeed, Started, Subscribe};
 use crate::endpoint::context::StepContext;
 use crate::exception::Exception;
 use crate::ids::Token;
@@ -115,14 +115,22 @@ impl StompSession {
         Ok(())
     }
 
+    /// The permissions for the exchanges and topics of the subscriptions.
+    pub(super) fn exchange_needs(&self, cx: &StepContext<'_, '_>) -> Vec<OwnedNeed> {
+        let bindings = self
+            .subscriptions
+            .values()
+            .filter_map(|it| it.binding.as_ref());
+        bindings
+            .flat_map(|it| self.client.source_needs(&it.exchange, &it.key, cx))
+            .collect()
+    }
+
     /// The first subscription to an exchange or topic that the user may no longer read.
     pub(super) fn forbidden_subscription(
         &mut self,
-        cx: &mut StepContext<'_, '_>,
+        cx: &StepContext<'_, '_>,
     ) -> Option<(u32, Exception)> {
-        if self.client.endpoint.asks_backend() {
-            return None;
-        }
         for (&number, subscription) in &self.subscriptions {
             if !subscription.is_ending
                 && let Some(Binding { exchange, key }) = &subscription.binding

@@ -8,11 +8,12 @@
 //! - A temporary refusal is not reported as wrong credentials.
 
 mod chain;
-mod denials;
 mod expiring_map;
 mod explain;
 mod guesses;
 mod password_checks;
+mod permissions;
+mod precedence;
 mod throttle;
 
 use std::fmt;
@@ -22,6 +23,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use sha2::{Digest as _, Sha256};
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until, timeout};
 use warren_backends::Trace;
 use warren_broker_core::auth::identity::Identity;
@@ -34,11 +36,12 @@ use warren_broker_core::protocol::Protocol as ClientProtocol;
 use warren_broker_core::topology::{Topology, User};
 use warren_cluster::{network, warn_throttled};
 
+pub use self::chain::load_backends;
 use self::chain::{External, Refusal};
-pub use self::chain::{load_backends, with_vhosts};
-use self::denials::Denials;
 use self::guesses::Guesses;
 use self::password_checks::Checks;
+pub use self::permissions::with_vhosts;
+use self::precedence::Precedence;
 use self::throttle::{Fingerprint, LoginThrottle, Source};
 use super::statistics::logins::LoginCounts;
 use super::{Broker, random};
@@ -61,7 +64,9 @@ pub struct Logins {
     sources: RandomState,
     throttle: Mutex<LoginThrottle>,
     guesses: Guesses,
-    denials: Denials,
+    precedence: Precedence,
+    /// Limits the concurrent questions for the reviews of open connections.
+    reviews: Semaphore,
     checks: Checks,
     audit: Arc<Audit>,
     counts: Arc<LoginCounts>,
@@ -105,7 +110,8 @@ impl Logins {
             sources: RandomState::new(),
             throttle: Mutex::default(),
             guesses: Guesses::default(),
-            denials: Denials::default(),
+            precedence: Precedence::default(),
+            reviews: Semaphore::new(permissions::REVIEWS_AT_ONCE),
             checks: Checks::new(memory),
             audit,
             external: OnceLock::new(),

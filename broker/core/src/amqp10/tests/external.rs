@@ -3,7 +3,7 @@
 use super::*;
 use crate::auth::{LoginError, LoginKind};
 use crate::definitions::UserKey;
-use crate::session::tests::external::{answer, remote_user, token};
+use crate::session::tests::external::{answer, remote_user, review, token};
 
 const FORBIDDEN: &str = "detach unauthorized-access";
 const CLOSED: &str = "close unauthorized-access";
@@ -212,5 +212,20 @@ fn renewal_detaches_sources_whose_exchange_or_topic_is_forbidden() {
             expected,
             "{source}"
         );
+    }
+}
+
+#[test]
+fn review_detaches_only_the_denied_source() {
+    for denied in ["q1", "a", "b"] {
+        let mut rig = entered();
+        for (handle, address) in [(0, "/queues/q1"), (1, "/topic/a"), (2, "/topic/b")] {
+            rig.receiver(handle, address);
+            assert_eq!(decide(&mut rig, Some(true)), ["attach"]);
+        }
+        rig.world.wait_ms(30_000);
+        rig.bytes(warren_protocol::amqp10::frame::HEARTBEAT);
+        review(&mut rig.world, rig.client, denied);
+        assert_eq!(rig.bytes(&[]), [FORBIDDEN], "{denied}");
     }
 }

@@ -8,7 +8,7 @@ use crate::definitions::{
     PermissionKey, PermissionRow, TopicPermissionKey, TopicPermissionRow, UserKey,
 };
 use crate::dispatch::work::Item;
-use crate::session::tests::external::{answer, remote_user, token};
+use crate::session::tests::external::{answer, remote_user, review, token};
 use crate::session::tests::world::publish_frames;
 
 /// A node whose user `device` has the permissions that RabbitMQ needs, for its own topics.
@@ -277,4 +277,33 @@ fn expired_token_ends_the_connection_with_maximum_connect_time() {
     let client = open_as(&mut rig, token("ann", "read:*/*"));
     rig.world.wait_ms(10_000);
     rig.expect(client, &["CONNACK", "DISCONNECT 0xa0", "closed"]);
+}
+
+#[test]
+fn review_ends_a_denied_subscription_and_cancels_a_denied_will() {
+    for (denied, wills) in [("t", &["state="][..]), ("state", &[]), ("/", &[])] {
+        let mut rig = rig();
+        let watcher = rig.subscriber(clean(V5, "w"), "#", 0);
+        let client = rig.accept(V5);
+        rig.world.session(client).trust(remote_user());
+        let will = Some(Will {
+            topic: "state",
+            ..Will::default()
+        });
+        rig.send(
+            client,
+            Packet::Connect(Connect {
+                will,
+                ..clean(V5, "d1")
+            }),
+        );
+        answer(&mut rig.world, client, Some(true));
+        rig.subscribe(client, "t", 0);
+        answer(&mut rig.world, client, Some(true));
+        review(&mut rig.world, client, "other");
+        rig.expect(client, &["CONNACK", "SUBACK [0]"]);
+        review(&mut rig.world, client, denied);
+        assert!(rig.world.session(client).is_finished(), "{denied}");
+        rig.expect(watcher, wills);
+    }
 }

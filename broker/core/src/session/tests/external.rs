@@ -69,6 +69,31 @@ pub(crate) fn answer(world: &mut World, client: usize, is_allowed: Option<bool>)
     asked
 }
 
+/// Runs the next review. The backend denies only the vhost, resource or topic with this name.
+pub(crate) fn review(world: &mut World, client: usize, denied: &str) {
+    let has_begun = (0..6).any(|_| {
+        world.wait_ms(10_000);
+        !world.inquiries.is_empty()
+    });
+    assert!(has_begun);
+    while let Some(Inquiry {
+        question, token, ..
+    }) = world.inquiries.pop()
+    {
+        let parts = question.need.as_ref().map(|it| it.get().parts());
+        let name = match parts {
+            Some((_, _, Some(key))) => key,
+            Some((_, resource, None)) => resource.name(),
+            None => question.vhost.as_bytes(),
+        };
+        let decision = Some(Decision {
+            is_allowed: name != denied.as_bytes(),
+            valid_ms: 5000,
+        });
+        world.event(client, Event::Authorized { token, decision });
+    }
+}
+
 fn open(world: &mut World, identity: Identity) -> usize {
     let client = world.accept();
     world.session(client).trust(identity);
@@ -222,13 +247,36 @@ fn active_publisher_outlasts_an_outage_but_not_a_denial() {
     answer(&mut world, client, Some(true));
     expect(&mut world, reader, &["consume-ok", "= x"]);
     for decision in [None, None, Some(false)] {
-        world.wait_ms(20_000);
+        world.wait_ms(15_000);
         world.publish(client, 1, "q1", "x");
         expect(&mut world, reader, &["= x"]);
         assert_eq!(answer(&mut world, client, decision).len(), 1);
     }
     world.publish(client, 1, "q1", "x");
     expect(&mut world, client, &["write access to exchange"]);
+}
+
+#[test]
+fn consumer_outlasts_an_outage_but_not_a_denial() {
+    let mut world = World::new();
+    let client = connect(&mut world, remote_user());
+    for queue in ["q1", "q2"] {
+        world.send(client, 1, consume(queue, queue, true));
+        answer(&mut world, client, Some(true));
+        expect(&mut world, client, &["consume-ok"]);
+    }
+    world.wait_ms(60_000);
+    world.wait_ms(60_000);
+    let publisher = world.connect();
+    world.publish(publisher, 1, "q2", "x");
+    expect(&mut world, client, &["= x"]);
+    assert!(world.session(client).wants_read());
+    assert_eq!(answer(&mut world, client, None).len(), 1);
+    expect(&mut world, client, &[]);
+    review(&mut world, client, "q2");
+    expect(&mut world, client, &["basic.cancel"]);
+    review(&mut world, client, "/");
+    expect(&mut world, client, &["access to vhost '/' refused"]);
 }
 
 #[test]

@@ -4,6 +4,7 @@ use super::*;
 use crate::definitions::{TopicPermissionKey, TopicPermissionRow};
 use crate::endpoint::event::Event;
 use crate::operations::cleanups::Cleanup;
+use crate::session::tests::external::{answer, remote_user, review};
 use crate::session::tests::unsent;
 
 #[test]
@@ -222,4 +223,22 @@ fn ended_subscription_counts_only_sent_messages() {
         };
         unsent::assert_only_sent_message_counts(&mut node.world, "q", ending == "lost", end);
     }
+}
+
+#[test]
+fn review_closes_the_subscriber_of_a_denied_topic() {
+    let mut node = Node::new();
+    let client = node.socket(|_| {});
+    node.session(client).trust(remote_user());
+    for frame in [
+        "CONNECT|accept-version:1.2",
+        "SUBSCRIBE|id:0|destination:/topic/t|receipt:s",
+    ] {
+        node.ask(client, &[frame]);
+        answer(&mut node, client, Some(true));
+    }
+    review(&mut node, client, "other");
+    assert_eq!(node.brief(client, &[]), ["receipt s"]);
+    review(&mut node, client, "t");
+    assert_eq!(node.brief(client, &[]), ["error access_refused"]);
 }

@@ -1,4 +1,4 @@
-//! Checks a login with each backend in turn, and asks backends for permissions (decision 0140).
+//! Checks a login with each backend in turn (decision 0140).
 //!
 //! Invariants:
 //! - The first entry that accepts a login decides its permissions. As in RabbitMQ, an unavailable
@@ -10,29 +10,20 @@ use std::net::IpAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use warren_backends::{Attempt, Backends, Failure, MAINTENANCE_PERIOD, Trace};
-use warren_broker_core::auth::external::{self, ExternalUser, Inquiry, Question};
+use warren_broker_core::auth::external::ExternalUser;
 use warren_broker_core::auth::identity::Identity;
-use warren_broker_core::auth::need::Need;
-use warren_broker_core::auth::subject::Subject;
 use warren_broker_core::auth::{self, Login, LoginError, LoginKind, LoginRequest, password};
-use warren_broker_core::endpoint::event::Event;
-use warren_broker_core::exception::Exception;
-use warren_broker_core::ids::SessionId;
-use warren_broker_core::node::NODE;
 use warren_broker_core::topology::Topology;
 use warren_config::Config;
 use warren_config::auth::{Backend, Entry};
 
 use super::guesses::Guess;
+use super::precedence::HEAD_START;
 use super::{Logins, Protocol};
 use crate::broker::Broker;
 use crate::broker::events::now_millis;
-
-/// The number of vhosts that one call of the HTTP API asks a backend about at a time.
-const VHOSTS_AT_ONCE: usize = 8;
 
 pub(super) struct External {
     backends: Backends,
@@ -89,12 +80,12 @@ impl Logins {
         self.external.get().map(|it| &it.backends)
     }
 
-    fn broker(&self) -> Option<Arc<Broker>> {
+    pub(super) fn broker(&self) -> Option<Arc<Broker>> {
         self.external.get()?.broker.upgrade()
     }
 
     /// Covers the parameters of the provider's request, and the internal user's password hash.
-    fn denial_key(&self, topology: &Topology, entry: Entry, request: &LoginRequest) -> u64 {
+    fn precedence_key(&self, topology: &Topology, entry: Entry, request: &LoginRequest) -> u64 {
         let login = &request.login;
         self.sources.hash_one((
             self.fingerprint(login, topology.user(&login.user)),
@@ -238,23 +229,15 @@ impl Broker {
             self.logins
                 .entries_for(&self.topology(), protocol, &request.login, request.kind);
         let mut guess: Option<Guess<'_>> = None;
-        let mut denied = Vec::new();
         for (at, &entry) in entries.iter().enumerate() {
             let (name, is_remote) = (entry.authn.name(), entry.authn.is_remote());
             trace.note(|| format!("asking the {name} backend"));
             if is_remote && guess.is_none() {
                 guess = self.logins.await_turn(request, from).await?;
             }
-            let checked = if is_remote && at + 1 < entries.len() {
-                let key = self.logins.denial_key(&self.topology(), entry, request);
-                let usual = wait_per_entry(&entries, self.config.connections.handshake_timeout);
-                let checked = self
-                    .check_within_limit((entry, key), usual, request, from, trace)
-                    .await;
-                if checked.as_ref().is_err_and(|it| !it.error.is_temporary()) {
-                    denied.push(key);
-                }
-                checked
+            let checked = if needs_provider(entry) && at + 1 < entries.len() {
+                self.check_within_limit(&entries, at, request, from, trace)
+                    .await
             } else {
                 self.check_entry(entry, request, from, trace).await
             };
@@ -264,14 +247,7 @@ impl Broker {
                 guess.is_right = Some(checked.is_ok());
             }
             match checked {
-                Ok(identity) => {
-                    if entry.authn == Backend::Internal {
-                        for key in denied {
-                            self.logins.denials.remember(key);
-                        }
-                    }
-                    return Ok((identity, entry));
-                }
+                Ok(identity) => return Ok((identity, entry)),
                 Err(refusal)
                     if self.backends().is_none()
                         || matches!(refusal.error, LoginError::Throttled | LoginError::Busy) =>
@@ -289,28 +265,42 @@ impl Broker {
     }
 
     /// Asks a remote entry, but leaves time for the later ones. A late request continues, so that
-    /// the node learns of a timeout, and of a denial that no longer applies.
+    /// the node learns of its timeout or its result.
     async fn check_within_limit(
         &self,
-        (entry, key): (Entry, u64),
-        usual: Duration,
+        entries: &[Entry],
+        at: usize,
         request: &LoginRequest,
         from: IpAddr,
         trace: &mut Trace,
     ) -> Result<Identity, Refusal> {
-        let limit = self.logins.denials.wait_limit(key, usual);
+        let (entry, precedes_internal) = (entries[at], entries[at..].contains(&Entry::INTERNAL));
+        if entry.authn == Backend::Internal {
+            // A slow password hash must not use up the provider's head start.
+            self.check_internal(request, from).await?;
+        }
+        let key = self.logins.precedence_key(&self.topology(), entry, request);
         let broker = self.logins.broker().ok_or(LoginError::Busy)?;
-        let (request, mut steps) = (request.clone(), trace.clone());
+        let (copy, mut steps, began) = (request.clone(), trace.clone(), Instant::now());
         let checking = tokio::spawn(async move {
-            let checked = broker.check_entry(entry, &request, from, &mut steps).await;
-            if checked.is_ok() {
-                broker.logins.denials.forget(key);
+            let checked = broker.check_entry(entry, &copy, from, &mut steps).await;
+            if precedes_internal && !checked.as_ref().is_err_and(|it| it.error.is_temporary()) {
+                broker.logins.precedence.record(key, checked.is_ok());
             }
             (checked, steps)
         });
-        let Ok(ended) = timeout(limit, checking).await else {
-            let cause = format!("no response within {} ms", limit.as_millis());
-            return Err(Failure::Unavailable(cause).into());
+        let overtaking = self.logins.precedence.overtake(key, async {
+            sleep(HEAD_START).await;
+            precedes_internal && self.check_internal(request, from).await.is_ok()
+        });
+        let limit = wait_per_entry(entries, self.config.connections.handshake_timeout);
+        let ended = tokio::select! {
+            biased;
+            ended = checking => ended,
+            _ = timeout(limit, overtaking) => {
+                let cause = format!("no response within {} ms", began.elapsed().as_millis());
+                return Err(Failure::Unavailable(cause).into());
+            }
         };
         let (checked, steps) = ended.map_err(|_| LoginError::Busy)?;
         *trace = steps;
@@ -416,79 +406,16 @@ impl Broker {
             None => self.check_in_turn(login, from).await,
         }
     }
+}
 
-    /// Puts a question to a backend, and sends the decision to the session or operation.
-    #[cold]
-    pub(crate) fn ask_backend(&self, session: SessionId, inquiry: Inquiry) {
-        let Some(broker) = self.logins.broker() else {
-            return;
-        };
-        tokio::spawn(async move {
-            let Inquiry {
-                authorizer,
-                question,
-                token,
-            } = inquiry;
-            let decision = authorizer.decide(&question).await.ok().map(|it| it.0);
-            let event = Event::Authorized { token, decision };
-            if session == NODE {
-                broker.operations.settle(event);
-            } else {
-                broker.sessions.put(session, [event]);
-            }
-        });
-    }
-
-    /// Checks a permission outside a session.
-    pub(crate) async fn check_permission(
-        &self,
-        subject: &Subject,
-        vhost: &Arc<str>,
-        need: Need<'_>,
-    ) -> Result<(), Exception> {
-        let known = subject.allows(&self.topology(), vhost, need);
-        let is_allowed = match known {
-            Ok(is_allowed) => is_allowed,
-            Err(authorizer) => {
-                let question = Question::new(vhost, Some(need.into()));
-                let decided = authorizer.decide(&question).await;
-                decided.map_err(|_| external::unavailable())?.0.is_allowed
-            }
-        };
-        is_allowed
-            .then_some(())
-            .ok_or_else(|| need.refusal(subject.name(), vhost))
-    }
+fn needs_provider(entry: Entry) -> bool {
+    entry.authn.is_remote() || entry.authz.is_remote()
 }
 
 /// The remote entries before the last entry share three quarters of the handshake's time, because
 /// one network failure can make all of them hang.
 fn wait_per_entry(entries: &[Entry], handshake_ms: u64) -> Duration {
     let earlier = entries.iter().rev().skip(1);
-    let remote = earlier.filter(|it| it.authn.is_remote()).count();
+    let remote = earlier.filter(|it| needs_provider(**it)).count();
     Duration::from_millis(handshake_ms / 4 * 3 / remote.max(1) as u64)
-}
-
-/// Asks the user's backend about these vhosts, so that [`Identity::may_enter`] knows them.
-pub async fn with_vhosts(identity: Identity, vhosts: Vec<Arc<str>>) -> Result<Identity, Exception> {
-    let Identity::External(mut user) = identity else {
-        return Ok(identity);
-    };
-    if let Some(authorizer) = user.authorizer().cloned() {
-        for some in vhosts.chunks(VHOSTS_AT_ONCE) {
-            let questions = Vec::from_iter(some.iter().map(|it| Question::new(it, None)));
-            let deciding = Vec::from_iter(questions.iter().map(|it| authorizer.decide(it)));
-            let decided = try_join_all(deciding)
-                .await
-                .map_err(|_| external::unavailable())?;
-            let allowed = some
-                .iter()
-                .zip(decided)
-                .filter(|(_, (it, _))| it.is_allowed);
-            Arc::make_mut(&mut user)
-                .allowed_vhosts
-                .extend(allowed.map(|it| Arc::clone(it.0)));
-        }
-    }
-    Ok(Identity::External(user))
 }
