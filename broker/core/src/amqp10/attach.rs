@@ -327,6 +327,11 @@ fn check_supported(attach: &Attach<'_>) -> Result<(), Stop> {
         "Link recovery not supported"
     } else if attach.rcv_settle_mode == Some(settle_mode::SECOND) {
         "rcv-settle-mode second not supported"
+    } else if attach.role == Role::Receiver
+        && attach.source.is_some_and(|it| has_filter(&it, is_no_local))
+    {
+        // A JMS client does not notice that the filter is missing from the server's `attach`.
+        "the no-local filter is not supported; create the consumer without noLocal"
     } else if attach.name.len() > LINK_NAME_BYTES_MAX {
         let text = format!("the link's name is longer than {LINK_NAME_BYTES_MAX} bytes");
         return Err(Stop::link(condition::INVALID_FIELD, text));
@@ -376,5 +381,13 @@ fn is_selector(name: Value<'_>) -> bool {
         name,
         Value::Ulong(0x468c_0000_0004)
             | Value::Symbol(b"jms-selector" | b"apache.org:selector-filter:string")
+    )
+}
+
+fn is_no_local(name: Value<'_>) -> bool {
+    matches!(
+        name,
+        Value::Ulong(0x468c_0000_0003)
+            | Value::Symbol(b"no-local" | b"apache.org:no-local-filter:list")
     )
 }

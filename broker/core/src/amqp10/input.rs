@@ -57,7 +57,12 @@ impl Amqp10Session {
                 self.begin_drain(cx);
                 Ok(())
             }
-            _ if self.sessions.require(channel)?.is_ending => Ok(()),
+            _ if self.sessions.require(channel)?.is_ending => match code {
+                descriptor::TRANSFER => {
+                    self.discard_transfer(channel, &Transfer::from_fields(fields)?)
+                }
+                _ => Ok(()),
+            },
             descriptor::TRANSFER => {
                 self.take_transfer(channel, &Transfer::from_fields(fields)?, payload, cx)
             }

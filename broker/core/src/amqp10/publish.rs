@@ -17,6 +17,7 @@ use super::session::Session;
 use super::{Amqp10Session, Shared};
 use crate::client::Client;
 use crate::definitions::limits::NAME_BYTES_MAX;
+use crate::discards::Discard;
 use crate::endpoint::context::StepContext;
 use crate::endpoint::producer::Publish;
 use crate::exception::Exception;
@@ -285,12 +286,54 @@ impl Amqp10Session {
         if let Some(number) = self.sessions.require(channel)?.link(transfer.handle)? {
             match self.receive(number, transfer, payload, cx) {
                 Ok(()) => self.links.mark_due(number),
-                Err(Stop::Link(fault)) => self.fail_link(number, &fault, cx),
+                Err(Stop::Link(fault)) => {
+                    let settled = self.is_settled_publish(number, transfer);
+                    self.fail_link(number, &fault, cx);
+                    self.discard_transfer(
+                        channel,
+                        &Transfer {
+                            settled,
+                            ..*transfer
+                        },
+                    )?;
+                }
                 Err(other) => return Err(other),
             }
+        } else {
+            self.discard_transfer(channel, transfer)?;
         }
         let session = self.sessions.require(channel)?;
         session.next_incoming_id = session.next_incoming_id.wrapping_add(1);
+        Ok(())
+    }
+
+    /// Any frame of a message can mark it as settled.
+    #[cold]
+    fn is_settled_publish(&mut self, number: u16, transfer: &Transfer<'_>) -> bool {
+        let link = self.links.get_mut(number).and_then(Link::receiver);
+        link.is_some_and(|(_, receiver)| {
+            let was_settled = receiver.partial.as_ref().is_some_and(|it| it.0.is_settled);
+            receiver.is_publisher() && (transfer.settled || was_settled)
+        })
+    }
+
+    /// Drops a frame for a link that the server has ended. A settled message is counted once,
+    /// because its sender will not resend it.
+    #[cold]
+    pub(super) fn discard_transfer(
+        &mut self,
+        channel: u16,
+        transfer: &Transfer<'_>,
+    ) -> Result<(), Stop> {
+        let continues = transfer.more && !transfer.aborted && transfer.handle <= self.handle_max();
+        let counted = &mut self.sessions.require(channel)?.counted;
+        let was_counted = counted.remove(&transfer.handle);
+        if continues && (was_counted || transfer.settled) {
+            counted.insert(transfer.handle);
+        }
+        if transfer.settled && !transfer.aborted && !was_counted {
+            self.client.endpoint.counters().discards[Discard::PublishFailed] += 1;
+        }
         Ok(())
     }
 
@@ -329,7 +372,7 @@ impl Amqp10Session {
             return Ok(());
         };
         let result = self.take_message(number, delivery, &partial.1, cx);
-        if let Err(Stop::Wait) = result
+        if let Err(Stop::Wait | Stop::Link(_)) = result
             && let Some((_, receiver)) = self.links.get_mut(number).and_then(Link::receiver)
         {
             partial.1.truncate(partial.1.len() - payload.len());

@@ -2,6 +2,8 @@
 //!
 //! The server uses the client's channel numbers and handles as its own.
 
+use std::collections::BTreeSet;
+
 use bytes::BytesMut;
 use warren_protocol::amqp10::{Begin, End, Flow, condition, frame, serial_distance};
 
@@ -33,6 +35,8 @@ pub(super) struct Session {
     /// The server has ended the session, and ignores its frames until the client does too.
     pub(super) is_ending: bool,
     handles: Vec<Handle>,
+    /// The handles of ended links whose unfinished message is already counted as discarded.
+    pub(super) counted: BTreeSet<u32>,
     /// The number of links on which the client publishes.
     pub(super) publishers: u32,
     is_alarmed: bool,
@@ -63,6 +67,7 @@ impl Session {
         self.handles
             .resize(self.handles.len().max(at + 1), Handle::Free);
         self.handles[at] = state;
+        self.counted.remove(&handle);
     }
 
     /// The number of the link that a frame names, or `None` if the frame is to be ignored.
@@ -218,6 +223,7 @@ impl Amqp10Session {
         *session = Session {
             channel,
             is_ending: true,
+            counted: std::mem::take(&mut session.counted),
             ..Session::default()
         };
         let error = fault.map(Fault::error);

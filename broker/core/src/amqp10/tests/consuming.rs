@@ -159,8 +159,12 @@ fn dynamic_source_receives_replies_until_it_is_detached() {
 }
 
 #[test]
-fn queue_refuses_a_selector_under_any_key() {
-    for name in ["apache.org:selector-filter:string", "amqp:sql-filter"] {
+fn queue_refuses_a_selector_or_no_local_under_any_key() {
+    for name in [
+        "apache.org:selector-filter:string",
+        "amqp:sql-filter",
+        "apache.org:no-local-filter:list",
+    ] {
         let filters = Writer::collect(|it| {
             it.map(|map| _ = map.symbol("any").described_by_name(name).string("a = 1"));
         });

@@ -7,6 +7,8 @@ use warren_protocol::FieldTable;
 use super::*;
 use crate::amqp10::publish::NODE_ALARM_BYTES_MAX;
 use crate::definitions::{ApplyTo, PolicyKey, PolicyKind, PolicyRow};
+use crate::discards::Discard;
+use crate::session::tests::discards::discards;
 
 #[test]
 fn outcomes_wait_for_storage_share_a_frame_and_precede_the_close() {
@@ -207,5 +209,33 @@ fn user_id_of_another_user_is_unauthorized() {
                 .raw(&data(b"a"));
         });
         assert_eq!(rig.transfer(0, &message), [outcome]);
+    }
+}
+
+#[test]
+fn settled_messages_that_cause_or_follow_a_detach_are_counted_once() {
+    let mut rig = Rig::new();
+    rig.sender(0, "/queues/q1");
+    let part = |settled, more| Transfer {
+        delivery_id: Some(0),
+        settled,
+        more,
+        ..Transfer::default()
+    };
+    let one = [(Discard::PublishFailed, 1)];
+    rig.send(&part(true, true), b"ju");
+    assert_eq!(
+        rig.send(&part(false, false), b"nk"),
+        ["detach decode-error"]
+    );
+    assert_eq!(discards(&mut rig.world, rig.client), one);
+    for ends_session in [false, true] {
+        if ends_session {
+            assert_eq!(rig.transfer(5, b""), ["end unattached-handle"]);
+        }
+        for frame in [part(true, true), part(true, false), part(false, false)] {
+            assert_eq!(rig.send(&frame, b"x"), NOTHING);
+        }
+        assert_eq!(discards(&mut rig.world, rig.client), one);
     }
 }
