@@ -359,6 +359,8 @@ fn tags(user: &Value) -> Vec<String> {
     }
 }
 
+/// Unlike `percent::encode`, this also escapes `-._~`. The URIs must equal those of version 0.3.0,
+/// or repeating `move` after an upgrade would redefine and restart the running shovels.
 pub(super) fn percent_encoded(text: &str) -> String {
     text.bytes().fold(String::new(), |mut encoded, byte| {
         match byte.is_ascii_alphanumeric() {

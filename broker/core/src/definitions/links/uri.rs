@@ -6,6 +6,7 @@ use std::fmt;
 use std::ops::RangeInclusive;
 
 use warren_protocol::client::{UriParts, percent_decode};
+use warren_protocol::percent;
 
 use super::remarks::Remarks;
 use super::{ServerName, TlsFiles};
@@ -370,13 +371,7 @@ impl fmt::Display for Uri {
         let Some(vhost) = &self.vhost else {
             return Ok(());
         };
-        f.write_str("/")?;
-        vhost.bytes().try_for_each(|byte| {
-            match byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-                true => write!(f, "{}", char::from(byte)),
-                false => write!(f, "%{byte:02X}"),
-            }
-        })
+        write!(f, "/{}", percent::encode(vhost.as_bytes()))
     }
 }
 
