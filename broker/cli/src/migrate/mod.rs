@@ -96,7 +96,13 @@ enum Action {
         streams: bool,
     },
     /// Like `move`, but from this cluster back to the source.
-    Back(Moving),
+    Back {
+        #[command(flatten)]
+        moving: Moving,
+        /// Move the queues of MQTT subscribers although their messages lose their topics.
+        #[arg(long)]
+        ignore_mqtt_topics: bool,
+    },
     /// Verify that all messages have arrived, and then stop moving. Exits with 3 if they have not.
     Finish {
         #[command(flatten)]
@@ -123,7 +129,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<i32> {
         Action::Check(source)
         | Action::Definitions { source, .. }
         | Action::Finish { source, .. } => source,
-        Action::Move { moving, .. } | Action::Back(moving) => &moving.source,
+        Action::Move { moving, .. } | Action::Back { moving, .. } => &moving.source,
     };
     let (target, source) = (target.with_password()?, Source::new(flags)?);
     client::run(async {
@@ -141,7 +147,15 @@ pub(crate) fn run(arguments: Arguments) -> Result<i32> {
             Action::Move { moving, streams } => {
                 migration.start(Direction::In, moving, *streams).await
             }
-            Action::Back(moving) => migration.start(Direction::Back, moving, false).await,
+            Action::Back {
+                moving,
+                ignore_mqtt_topics,
+            } => {
+                if !ignore_mqtt_topics {
+                    queues::require_no_mqtt(&migration.local.queues().await?)?;
+                }
+                migration.start(Direction::Back, moving, false).await
+            }
             Action::Finish {
                 waiting, accepted, ..
             } => migration.finish(waiting, accepted).await,

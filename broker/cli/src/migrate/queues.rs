@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, bail};
 use serde_json::Value;
-use warren_broker_core::definitions::mqtt::StoreName;
+use warren_broker_core::definitions::mqtt::{MARKER, StoreName, client_of};
 
 use super::held;
 use warren_api::admin_v1 as proto;
@@ -229,11 +229,40 @@ pub(super) fn require_copies(from: &Queues, to: &Queues) -> Result<()> {
     }
 }
 
+/// Fails if a movable queue belongs to an MQTT session or group. Moving back replaces routing keys.
+pub(super) fn require_no_mqtt(from: &Queues) -> Result<()> {
+    let found = movable(from).find(|(key, queue)| {
+        client_of(key.1.as_bytes()).is_some() || !queue.arguments[MARKER].is_null()
+    });
+    match found {
+        Some((key, _)) => bail!(
+            "{} belongs to MQTT subscribers, and its messages would get the queue's name as their \
+             topic; stop the MQTT publishers, let the subscribers empty their queues, and then add \
+             --ignore-mqtt-topics",
+            title(key)
+        ),
+        None => Ok(()),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn queues_of_mqtt_sessions_and_groups_prevent_moving_back() {
+        for (name, arguments, is_refused) in [
+            ("orders", json!({}), false),
+            ("mqtt-subscription-aqos1", json!({}), true),
+            ("mqtt-share-g/t", json!({ "x-mqtt": true }), true),
+        ] {
+            let queue = Queue::of_json(&json!({ "durable": true, "arguments": arguments }));
+            let from = Queues::from([(("v".to_owned(), name.to_owned()), queue)]);
+            assert_eq!(require_no_mqtt(&from).is_err(), is_refused, "{name}");
+        }
+    }
 
     #[test]
     fn copy_of_a_stream_is_compared_with_the_length_of_its_source() {
