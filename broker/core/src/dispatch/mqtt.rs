@@ -137,6 +137,13 @@ impl SessionStore {
         self.send(self.retained, MqttRequest::NextId, token, work);
     }
 
+    /// Asks whether a retained message of `size` encoded bytes is within the quota.
+    pub fn check_quota(&self, topic: &[u8], size: u64, token: Token, work: &mut Work) {
+        let topic = Bytes::copy_from_slice(topic);
+        let request = MqttRequest::CheckQuota { topic, size };
+        self.send(self.retained, request, token, work);
+    }
+
     /// Reads a page of retained messages. `after` is empty for the first page.
     pub fn read_retained(
         &self,

@@ -9,6 +9,19 @@ pub const MQTT: u8 = 1;
 pub const AMQP_1_0: u8 = 2;
 /// The message is the record of an MQTT session. No client receives it.
 pub(crate) const MQTT_SESSION: u8 = 3;
+/// The retain byte of a publish that has passed the quota check of the store of retained messages.
+const RETAIN_ADMITTED: u8 = 2;
+
+/// Exempts an encoded [`MqttPart`] with the retain flag from further quota checks.
+pub(crate) fn mark_admitted(native: &mut [u8]) {
+    if let [MQTT, retain @ 1, ..] = native {
+        *retain = RETAIN_ADMITTED;
+    }
+}
+
+pub(crate) fn is_admitted(native: &[u8]) -> bool {
+    native.starts_with(&[MQTT, RETAIN_ADMITTED])
+}
 
 /// The native part of an MQTT publish or will.
 ///

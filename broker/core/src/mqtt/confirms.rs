@@ -58,6 +58,13 @@ struct Flush {
     deadline: Instant,
 }
 
+/// A query whether the next packet fits into the store of retained messages.
+#[derive(Clone, Copy)]
+pub(super) enum QuotaCheck {
+    Asked { token: Token, deadline: Instant },
+    Answered(bool),
+}
+
 /// The publishes that are not acknowledged or released yet.
 #[derive(Default)]
 pub(super) struct Unconfirmed {
@@ -67,6 +74,7 @@ pub(super) struct Unconfirmed {
     route: Route,
     followers: u8,
     flush: Option<Flush>,
+    pub(super) quota_check: Option<QuotaCheck>,
     /// The next packet waits until all publishes are finished.
     is_draining: bool,
     /// A publish has missed the clean sessions of an unreachable node. Acknowledgements wait until
@@ -79,11 +87,16 @@ pub(super) struct Unconfirmed {
 impl Unconfirmed {
     #[inline]
     pub(super) fn pauses_reading(&self) -> bool {
-        self.is_draining || self.pending.len() >= PENDING_MAX
+        self.is_draining
+            || self.pending.len() >= PENDING_MAX
+            || matches!(self.quota_check, Some(QuotaCheck::Asked { .. }))
     }
 
     #[inline]
     pub(super) fn deadline(&self) -> Option<Instant> {
+        if let Some(QuotaCheck::Asked { deadline, .. }) = self.quota_check {
+            return Some(deadline);
+        }
         Some(
             self.flush
                 .as_ref()
@@ -96,6 +109,12 @@ impl Unconfirmed {
     pub(super) fn wait_for_stores(&mut self) -> bool {
         self.is_draining = self.route != Route::Direct && !self.pending.is_empty();
         self.is_draining
+    }
+
+    pub(super) fn take_quota_reply(&mut self, answered: Token, fits: bool) {
+        if matches!(self.quota_check, Some(QuotaCheck::Asked { token, .. }) if token == answered) {
+            self.quota_check = Some(QuotaCheck::Answered(fits));
+        }
     }
 
     pub(super) fn trim(&mut self) {
@@ -127,6 +146,28 @@ impl MqttSession {
             return None;
         }
         Some(state.route)
+    }
+
+    /// Whether a retained publish of `size` encoded bytes may enter the session's store, after
+    /// which it cannot be refused. Returns `None` and pauses reading until the answer is known.
+    pub(super) fn fits_quota(
+        &mut self,
+        publish: &Publish<'_>,
+        size: u64,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Option<bool> {
+        if let Some(QuotaCheck::Answered(fits)) = self.unconfirmed.quota_check.take() {
+            return Some(fits);
+        }
+        if publish.payload.is_empty() || self.unconfirmed.unreleased.contains_key(&publish.id) {
+            return Some(true);
+        }
+        let token = self.client.endpoint.token(CHANNEL);
+        let deadline = cx.now.plus_millis(FLUSH_MILLIS);
+        self.store()
+            .check_quota(publish.topic.as_bytes(), size, token, cx.work);
+        self.unconfirmed.quota_check = Some(QuotaCheck::Asked { token, deadline });
+        None
     }
 
     fn has_finished_publishes(&self) -> bool {
@@ -184,7 +225,10 @@ impl MqttSession {
 
     pub(super) fn poll_confirms(&mut self, cx: &mut StepContext<'_, '_>) -> Result<(), Failure> {
         if self.unconfirmed.deadline().is_some_and(|at| at <= cx.now) {
-            let text = "an earlier publish or will is waiting for a full or unreachable queue";
+            let text = match self.unconfirmed.quota_check {
+                Some(QuotaCheck::Asked { .. }) => "the store of retained messages is unreachable",
+                _ => "an earlier publish or will is waiting for a full or unreachable queue",
+            };
             return Err(Failure::new(Reason::QUOTA_EXCEEDED, text));
         }
         self.take_confirms(cx)

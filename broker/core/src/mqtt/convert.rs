@@ -59,7 +59,7 @@ pub(super) struct Buffers {
     pub(super) properties: Vec<u8>,
     /// The topic of a delivery.
     pub(super) topic: String,
-    native: Vec<u8>,
+    pub(super) native: Vec<u8>,
     response_key: Vec<u8>,
 }
 

@@ -271,6 +271,10 @@ impl MqttSession {
                 self.flushed(token, cx)?;
                 self.take_reconcile_response(token, Ok(None), cx)
             }
+            MqttReply::Fits(fits) => {
+                self.unconfirmed.take_quota_reply(token, fits);
+                Ok(())
+            }
             MqttReply::NextId(id) => {
                 self.record_live_from(id);
                 self.take_reconcile_response(token, Ok(None), cx)

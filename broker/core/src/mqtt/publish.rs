@@ -111,11 +111,23 @@ impl MqttSession {
         let Some(route) = self.choose_route(publish) else {
             return Ok(Handled::Later);
         };
+        if route == Route::OnceRetained {
+            message::native::mark_admitted(&mut buffers.native);
+        }
         let properties =
             match self.check_message(buffers, publish.payload, route != Route::Direct, cx) {
                 Ok(properties) => properties,
                 Err(failure) => return self.refuse(publish, failure, cx),
             };
+        if route == Route::OnceRetained {
+            let address = buffers.address(&self.options);
+            let size = address.parts(&properties, publish.payload).encoded_len();
+            match self.fits_quota(publish, size as u64, cx) {
+                None => return Ok(Handled::Later),
+                Some(false) => return self.refuse_retained(publish, cx),
+                Some(true) => {}
+            }
+        }
         // The store recognises the repeats of a persistent session, also after a failover.
         if publish.qos == QoS::ExactlyOnce
             && !self.await_release(publish.id)?
@@ -250,6 +262,7 @@ impl MqttSession {
         failure: Failure,
         cx: &mut StepContext<'_, '_>,
     ) -> Result<Handled, Failure> {
+        self.unconfirmed.quota_check = None;
         let has_reason_code = self.is_v5() && publish.qos != QoS::AtMostOnce;
         let stays_open = match failure.reason {
             Reason::NOT_AUTHORIZED => !self.options.disconnect_on_unauthorized,
@@ -267,6 +280,20 @@ impl MqttSession {
         self.client.endpoint.counters().discards[Discard::PublishFailed] +=
             u64::from(!has_reason_code);
         self.answer_in_order(publish, failure.reason, cx)
+    }
+
+    #[cold]
+    fn refuse_retained(
+        &mut self,
+        publish: &Publish<'_>,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<Handled, Failure> {
+        self.client.endpoint.counters().discards[Discard::RetainedLimit] += 1;
+        if self.is_v5() {
+            return self.answer_in_order(publish, Reason::QUOTA_EXCEEDED, cx);
+        }
+        let text = "a publish was not stored: the store of retained messages is full";
+        Err(Failure::new(Reason::QUOTA_EXCEEDED, text))
     }
 
     /// Acknowledges a publish that stores nothing, after all earlier publishes.

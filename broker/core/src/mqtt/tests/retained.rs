@@ -220,3 +220,39 @@ fn waiting_retained_message_expires_only_if_its_store_agrees() {
         rig.expect(client, &[&format!("{next}=x q1 #61442 retain")]);
     }
 }
+
+#[test]
+fn publish_at_qos_2_of_a_persistent_session_is_either_retained_or_refused() {
+    let mut rig = Rig::new();
+    rig.world.topology.set_mqtt_limits(MqttLimits {
+        retained_messages: 1,
+        ..MqttLimits::default()
+    });
+    let client = rig.connect(persistent("c"));
+    for (id, topic, payload, response) in [
+        (1, "a", "old", "PUBREC #1"),
+        (2, "b", "x", "PUBREC #2 0x97"),
+        (2, "a", "new", "PUBREC #2"),
+    ] {
+        rig.publish(
+            client,
+            Publish {
+                id,
+                ..retained(topic, payload, 2)
+            },
+        );
+        rig.expect(client, &[response]);
+    }
+    assert_eq!(
+        discards(&mut rig.world, client),
+        [(Discard::RetainedLimit, 1)]
+    );
+    let older = rig.connect(Connect {
+        clean_start: false,
+        ..clean(V311, "d")
+    });
+    rig.publish(older, retained("b", "x", 2));
+    rig.expect(older, &["closed"]);
+    rig.subscribe(client, "#", 0);
+    rig.expect(client, &["SUBACK [0]", "a=new retain"]);
+}

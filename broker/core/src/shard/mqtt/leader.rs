@@ -14,6 +14,7 @@ use warren_cluster_core::ids::{Instant, NodeId, Now};
 use warren_cluster_core::machine::Context;
 
 use super::read::Page;
+use super::retained::fits_quota;
 use super::{
     ConnectRequest, EndReason, MqttIndex, MqttInput, MqttReply, MqttRequest, Owner, Publisher,
     SessionRecord, command, publisher_of,
@@ -258,6 +259,9 @@ impl Shard {
                 Some(MqttReply::Ended(EndReason::Lost))
             }
             MqttRequest::NextId => Some(MqttReply::NextId(store.next)),
+            MqttRequest::CheckQuota { topic, size } => {
+                Some(MqttReply::Fits(fits_quota(store, topic, *size)))
+            }
             MqttRequest::Describe => {
                 let state = self
                     .mqtt

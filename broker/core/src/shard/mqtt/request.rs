@@ -46,6 +46,12 @@ pub enum MqttRequest {
     },
     /// Answered by [`MqttReply::NextId`].
     NextId,
+    /// Asks whether a retained message of `size` encoded bytes is within the quota. Answered by
+    /// [`MqttReply::Fits`].
+    CheckQuota {
+        topic: Bytes,
+        size: u64,
+    },
     /// Reads the next retained messages whose topics follow `after`.
     ReadRetained {
         filter: Bytes,
@@ -65,7 +71,11 @@ impl MqttRequest {
     pub(in crate::shard) fn is_query(&self) -> bool {
         matches!(
             self,
-            Self::Describe | Self::NextId | Self::Flush { .. } | Self::ReadRetained { .. }
+            Self::Describe
+                | Self::NextId
+                | Self::CheckQuota { .. }
+                | Self::Flush { .. }
+                | Self::ReadRetained { .. }
         )
     }
 }
@@ -121,6 +131,8 @@ pub enum MqttReply {
     Ended(EndReason),
     /// The id of the store's next message.
     NextId(u64),
+    /// Whether the retained message is within the quota.
+    Fits(bool),
     /// A page of retained messages, which may be empty. `next` is the `after` of the next page.
     Retained {
         messages: Vec<Bytes>,

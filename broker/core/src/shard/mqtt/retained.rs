@@ -14,7 +14,7 @@ use crate::definitions::mqtt::StoreOptions;
 use crate::discards::Discard;
 use crate::ids::QueueId;
 use crate::message::MessageParts;
-use crate::message::native::MqttPart;
+use crate::message::native::{self, MqttPart};
 use crate::shard::Shard;
 use crate::shard::command::{self, Command};
 use crate::shard::effect::Effect;
@@ -34,20 +34,26 @@ fn has_qos_0(message: &[u8]) -> bool {
     Properties::from_raw(parts.properties).delivery_mode() == Some(1)
 }
 
-/// Whether the message would take a store beyond its quota. A store that is already beyond it still
-/// accepts a message that does not make it larger.
+fn is_admitted(message: &[u8]) -> bool {
+    MessageParts::decode(message).is_some_and(|it| native::is_admitted(it.native))
+}
+
 fn exceeds_quota(queue: &Queue, message: &[u8]) -> bool {
+    let size = message.len() as u64;
+    matches!(retained(message), Some((topic, 1..)) if !fits_quota(queue, topic, size))
+}
+
+/// Whether a message of `size` encoded bytes keeps a store within its quota. A store that is
+/// already beyond it still accepts a message that does not make it larger.
+pub(super) fn fits_quota(queue: &Queue, topic: &[u8], size: u64) -> bool {
     let Some(StoreOptions::Retained { messages, bytes }) = queue.store_options() else {
-        return false;
-    };
-    let Some((topic, 1..)) = retained(message) else {
-        return false;
+        return true;
     };
     let replaced = queue.store().and_then(|it| it.id_of(topic));
     let replaced = replaced.and_then(|id| queue.messages.get(id));
-    let growth = (message.len() as u64).saturating_sub(replaced.map_or(0, MessageRef::body_len));
-    (replaced.is_none() && queue.messages.len() >= messages)
-        || (growth > 0 && queue.bytes + growth > bytes)
+    let growth = size.saturating_sub(replaced.map_or(0, MessageRef::body_len));
+    (replaced.is_some() || queue.messages.len() < messages)
+        && growth <= bytes.saturating_sub(queue.bytes)
 }
 
 impl Shard {
@@ -84,7 +90,7 @@ impl Shard {
         context: &mut Context<'_, Effect>,
     ) {
         let queue = self.open_queue(store).filter(|_| was_forwarded);
-        if queue.is_some_and(|it| exceeds_quota(it, message.bytes)) {
+        if queue.is_some_and(|it| exceeds_quota(it, message.bytes)) && !is_admitted(message.bytes) {
             let discards = &mut self.counters.totals.discards;
             discards[Discard::RetainedLimit] += u64::from(self.leader.is_here());
             // New subscribers must not get the previous value as if it were the newest.

@@ -23,6 +23,7 @@ const READ_RETAINED: u8 = 6;
 const DISCONNECT: u8 = 7;
 const DESCRIBE: u8 = 8;
 const GET_NEXT_ID: u8 = 9;
+const CHECK_QUOTA: u8 = 10;
 
 const RELEASED: u8 = 1;
 const SENDING: u8 = 2;
@@ -41,6 +42,7 @@ const TAKEN_OVER: u8 = 5;
 const LOST: u8 = 6;
 const FULL: u8 = 7;
 const NEXT_ID: u8 = 8;
+const FITS: u8 = 9;
 
 pub(in crate::shard) fn put_input(input: &MqttInput, out: &mut impl BufMut) {
     out.put_u64_le(input.store.0);
@@ -61,6 +63,11 @@ pub(in crate::shard) fn put_input(input: &MqttInput, out: &mut impl BufMut) {
         MqttRequest::Watch => out.put_u8(WATCH),
         MqttRequest::Describe => out.put_u8(DESCRIBE),
         MqttRequest::NextId => out.put_u8(GET_NEXT_ID),
+        MqttRequest::CheckQuota { topic, size } => {
+            out.put_u8(CHECK_QUOTA);
+            put_bytes(topic, out);
+            out.put_u64_le(*size);
+        }
         MqttRequest::Adopt { queue, client_id } => {
             out.put_u8(ADOPT);
             out.put_u64_le(queue.0);
@@ -148,6 +155,10 @@ pub(in crate::shard) fn read_input(
             WATCH => MqttRequest::Watch,
             DESCRIBE => MqttRequest::Describe,
             GET_NEXT_ID => MqttRequest::NextId,
+            CHECK_QUOTA => MqttRequest::CheckQuota {
+                topic: keep(bytes(reader)?),
+                size: reader.u64()?,
+            },
             ADOPT => MqttRequest::Adopt {
                 queue: QueueId(reader.u64()?),
                 client_id: keep(bytes(reader)?),
@@ -207,6 +218,7 @@ pub(in crate::shard) fn put_reply(reply: &MqttReply, buffer: &mut SendBuffer) {
             out.put_u8(it.is_rebinding.into());
         }
         MqttReply::Done => out.put_u8(DONE),
+        MqttReply::Fits(fits) => out.put_slice(&[FITS, u8::from(*fits)]),
         MqttReply::NextId(id) => {
             out.put_u8(NEXT_ID);
             out.put_u64_le(*id);
@@ -246,6 +258,7 @@ pub(in crate::shard) fn read_reply(reader: &mut Reader<'_>) -> Result<MqttReply,
             is_rebinding: flag(reader)?,
         }),
         DONE => MqttReply::Done,
+        FITS => MqttReply::Fits(flag(reader)?),
         NEXT_ID => MqttReply::NextId(reader.u64()?),
         TAKEN_OVER => MqttReply::Ended(EndReason::TakenOver),
         LOST => MqttReply::Ended(EndReason::Lost),

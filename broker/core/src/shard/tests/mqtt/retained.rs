@@ -225,3 +225,18 @@ fn store_waits_in_order_for_a_full_queue_and_then_exceeds_its_limit() {
     let rest = stores.published();
     assert!(rest.len() > 1 && rest.is_sorted() && rest.ends_with(&["199".to_owned()]));
 }
+
+#[test]
+fn admitted_publish_is_retained_although_the_store_has_filled_since() {
+    let mut stores = Stores::new();
+    stores.limit(1, 1000);
+    stores.retain("a", "1");
+    let encoded = message("b", "2");
+    let mut native = parts(&encoded).native.to_vec();
+    crate::message::native::mark_admitted(&mut native);
+    let mut admitted = parts(&encoded);
+    admitted.native = &native;
+    stores.rig.append_dead_letter(RETAINED, 1, &admitted);
+    assert_eq!(stores.published(), ["1", "2"]);
+    assert_eq!(stores.read("#"), "1 2");
+}
