@@ -240,3 +240,16 @@ fn admitted_publish_is_retained_although_the_store_has_filled_since() {
     assert_eq!(stores.published(), ["1", "2"]);
     assert_eq!(stores.read("#"), "1 2");
 }
+
+#[test]
+fn quota_check_considers_the_topic_and_the_size() {
+    let mut stores = Stores::new();
+    stores.limit(1, 1000);
+    stores.retain("a", "1");
+    stores.published();
+    for (topic, size, fits) in [("a", 1000, true), ("a", 1001, false), ("b", 1, false)] {
+        let topic = topic.into();
+        stores.request(RETAINED, 1, MqttRequest::CheckQuota { topic, size });
+        assert_eq!(stores.reply(1), Some(MqttReply::Fits(fits)));
+    }
+}
