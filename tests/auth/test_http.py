@@ -11,7 +11,7 @@ from threading import Event, Timer
 
 import pytest
 
-from clients import GUEST, allows, basic, connect, http, is_reported_down, mqtt, mqtt_packet, prepare, stomp
+from clients import CONSOLE, GUEST, allows, basic, connect, http, is_reported_down, mqtt, mqtt_packet, prepare, stomp
 from servers import HOST, Broker, Form, eventually, service_settings, warren, web_service
 
 
@@ -122,6 +122,16 @@ def test_running_consumer_is_cancelled_after_a_revocation(service: Service) -> N
     service.denied.add("q")
     eventually(lambda: channel.connection.process_data_events() or not channel.consumer_tags)
     assert channel.is_open
+
+
+def test_logout_during_an_outage_ends_the_session(service: Service) -> None:
+    broker = service.start("0")
+    session = http(broker, "POST /api/session", CONSOLE, {"username": "ann", "password": "x"})
+    browser = {**CONSOLE, "Cookie": session.cookie}
+    service.running.clear()
+    assert http(broker, "DELETE /api/session", browser).status == 204
+    service.running.set()
+    assert http(broker, "GET /api/session", browser).status == 401
 
 
 def test_mistyped_path_is_reported_before_its_first_use(tmp_path: Path) -> None:

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use axum::http::{Method, StatusCode};
 use warren_backends::sealed::Credentials;
+use warren_broker_core::auth::external::{Authority, ExternalUser};
 use warren_broker_core::auth::identity::{Identity, Privilege};
 use warren_broker_core::auth::{self, Login, LoginError};
 use warren_broker_core::definitions::WebSessionRow;
@@ -115,7 +116,10 @@ async fn resume_session(call: &mut Call) -> Result<Option<Identity>, Error> {
         browser::require_console_header(&call.headers)?;
     }
     if let Some(sealed) = &session.sealed {
-        let identity = repeat_login(call, session, sealed).await?;
+        let identity = match call.route.is_logout {
+            true => leaving_user(session),
+            false => repeat_login(call, session, sealed).await?,
+        };
         call.caller.session = Some(digest);
         return Ok(Some(identity));
     }
@@ -131,6 +135,16 @@ async fn resume_session(call: &mut Call) -> Result<Option<Identity>, Error> {
         call.caller.address.ip(),
     );
     admitted.map(Some).map_err(|_| wrong_credentials())
+}
+
+/// The owner of a session, with only the tag that a logout needs.
+fn leaving_user(session: &WebSessionRow) -> Identity {
+    let nothing = Authority::Scopes(std::iter::empty::<&str>().collect());
+    Identity::External(Arc::new(ExternalUser {
+        realm: session.realm.as_deref().map(Arc::from),
+        tags: vec!["management".to_owned()],
+        ..ExternalUser::new("", &session.user, nothing)
+    }))
 }
 
 /// Checks the credentials of an external user's session, so that its provider can still revoke it.

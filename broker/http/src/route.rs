@@ -77,6 +77,7 @@ pub struct Route {
     pub(super) gives: Gives,
     pub(super) body_limit: fn(&Broker) -> usize,
     pub(super) without_leader: bool,
+    pub(super) is_logout: bool,
     pub(super) handler: Handler,
 }
 
@@ -122,6 +123,7 @@ impl Route {
             gives,
             body_limit: |_| BODY_BYTES_LIMIT,
             without_leader: false,
+            is_logout: false,
             handler,
         }
     }
@@ -175,6 +177,12 @@ impl Route {
     /// revocation. Use it for information that an operator needs after the majority is lost.
     pub(super) fn without_leader(mut self) -> Self {
         self.without_leader = true;
+        self
+    }
+
+    /// Accepts an external user's session without asking its provider, which may be down.
+    pub(super) fn for_logout(mut self) -> Self {
+        self.is_logout = true;
         self
     }
 

@@ -57,7 +57,7 @@ pub(super) fn routes() -> Vec<Route> {
         Route::get("/api/session", Management, "The caller and its session", current)
             .gives(&CurrentSession::SCHEMA).without_leader(),
         Route::delete("/api/session", Management, "Ends the caller's session", log_out)
-            .without_leader(),
+            .without_leader().for_logout(),
         Route::get("/api/users/{user}/sessions", own, "The sessions of a user", list)
             .gives(&Vec::<LoginSession>::SCHEMA),
         Route::delete("/api/users/{user}/sessions", own, "Ends all sessions of a user", revoke),

@@ -67,7 +67,8 @@ pub(super) fn routes() -> Vec<Route> {
         Route::post("/api/sign-on-renewal", Management, "Renews the session's token", renew)
             .gives(&CurrentSession::SCHEMA),
         Route::get("/api/sign-on-logout", Management, "The provider's page for logging out", logout)
-            .query(&[("redirect_uri", Text)]).gives(&SignOnLogout::SCHEMA).without_leader(),
+            .query(&[("redirect_uri", Text)]).gives(&SignOnLogout::SCHEMA).without_leader()
+            .for_logout(),
     ]
 }
 
