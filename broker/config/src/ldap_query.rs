@@ -56,6 +56,18 @@ impl Default for Query {
     }
 }
 
+impl Query {
+    pub(crate) fn has_nested_group(&self) -> bool {
+        match self {
+            Self::InNestedGroup { .. } => true,
+            Self::For(cases) => cases.iter().any(|it| it.2.has_nested_group()),
+            Self::Not(query) => query.has_nested_group(),
+            Self::And(all) | Self::Or(all) => all.iter().any(Self::has_nested_group),
+            _ => false,
+        }
+    }
+}
+
 /// Replaces each `${VARIABLE}` once. Fails with the name of a variable that has no value.
 pub fn fill(template: &str, value: impl Fn(&str) -> Option<String>) -> Result<String, &str> {
     let (mut filled, mut rest) = (String::new(), template);

@@ -100,3 +100,36 @@ fn invalid_key_stops_the_start_only_if_its_backend_is_in_use() {
         );
     }
 }
+
+#[test]
+fn setting_that_cannot_work_stops_the_start() {
+    let base = "auth_backends.1 = ldap\nauth_backends.2 = oauth2\nauth_ldap.servers.1 = a\n\
+        auth_oauth2.resource_server_id = mq\nauth_oauth2.jwks_uri = https://a/\n\
+        management.oauth_enabled = true\nmanagement.oauth_client_id = console";
+    for (line, cause, remedy) in [
+        (
+            "auth_ldap.queries.tags = [{management, {'not', {in_group_nested, \"cn=a\"}}}]",
+            "in_group_nested",
+            "auth_ldap.group_lookup_base = o=a",
+        ),
+        (
+            "management.oauth_provider_url = http://a/",
+            "oauth_provider_url",
+            "auth_oauth2.issuer = https://a/",
+        ),
+        (
+            "management.oauth_metadata_url = http://a/",
+            "oauth_metadata_url",
+            "management.oauth_initiated_logon_type = idp_initiated",
+        ),
+    ] {
+        let check = |more: &str| {
+            of_conf(&format!("{base}\n{line}\n{more}"))
+                .expect(line)
+                .auth
+                .check()
+        };
+        assert!(check("").expect_err(line).contains(cause));
+        check(remedy).expect(remedy);
+    }
+}

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::oauth2::OAuth2;
-use super::{UNKNOWN, set_items, texts, url};
+use super::oauth2::{OAuth2, Provider};
+use super::{UNKNOWN, is_protected, set_items, texts, url};
 use crate::keys::{Section, key, put, put_some};
 use crate::values::{boolean, one_of, text};
 
@@ -125,6 +125,22 @@ impl Client {
         }
     }
 
+    /// Refuses a URL without TLS, if the sign-on would have to discover its endpoints there.
+    fn check_discovery(&self, provider: &Provider) -> Result<(), String> {
+        let (key, address) = match (&self.metadata_url, &provider.issuer, &self.provider_url) {
+            (Some(address), ..) => ("oauth_metadata_url", address),
+            (None, None, Some(address)) => ("oauth_provider_url", address),
+            _ => return Ok(()),
+        };
+        let has_endpoints = provider.authorization_url.is_some() && provider.token_url.is_some();
+        if has_endpoints || is_protected(address) {
+            return Ok(());
+        }
+        Err(format!(
+            "management.{key} must use https, unless its host is a loopback address"
+        ))
+    }
+
     fn can_start_login(&self) -> bool {
         self.id.is_some() && self.is_provider_initiated != Some(true)
     }
@@ -157,6 +173,15 @@ impl Console {
                 return Err(format!(
                     "management.oauth_resource_servers: there is no resource server '{id}'"
                 ));
+            }
+        }
+        let (servers, providers) = (oauth2.servers(), oauth2.providers());
+        for client in self.clients(oauth2) {
+            let server = servers
+                .iter()
+                .find(|it| Some(&it.id) == client.resource_server.as_ref());
+            if let Some(provider) = server.and_then(|it| providers.get(&it.provider)) {
+                client.check_discovery(provider)?;
             }
         }
         let unusable = self

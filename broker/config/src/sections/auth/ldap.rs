@@ -189,6 +189,8 @@ fn set_account(
 impl Ldap {
     pub(super) fn check(&self) -> Result<(), String> {
         let mut accounts = self.lookup_account.iter().chain(&self.query_account);
+        let tags = self.tag_queries.iter().map(|it| &it.1);
+        let mut queries = tags.chain([&self.vhost_query, &self.resource_query, &self.topic_query]);
         let fault = if self.servers.is_empty() {
             "the ldap backend needs auth_ldap.servers"
         } else if self.uses_tls && self.uses_starttls {
@@ -200,6 +202,11 @@ impl Ldap {
             "TLS to an IPv6 address needs a host name in auth_ldap.ssl_options.sni"
         } else if self.lookup_attribute.is_some() && self.lookup_base.is_none() {
             "auth_ldap.dn_lookup_attribute needs auth_ldap.dn_lookup_base"
+        } else if self.group_base.is_none()
+            && self.lookup_base.is_none()
+            && queries.any(Query::has_nested_group)
+        {
+            "the query in_group_nested needs auth_ldap.group_lookup_base"
         } else if accounts.any(|it| it.dn.is_empty() != it.password.is_empty()) {
             "auth_ldap.dn_lookup_bind and auth_ldap.other_bind need both user_dn and password"
         } else {
