@@ -84,6 +84,12 @@ def test_explain_reports_an_unchecked_topic_permission(broker: Broker) -> None:
         assert allowed.returncode == 0 and ("was not checked" in allowed.stdout) == is_incomplete, allowed.stdout
 
 
+def test_explain_checks_routing_keys_only_for_topic_exchanges(broker: Broker) -> None:
+    for exchange, code in (("amq.direct", 0), ("amq.topic", 1)):
+        flags = ("--permission=write", f"--exchange={exchange}", "--routing-key=a")
+        assert broker.command("auth", "explain", *flags, stdin=token("mq.write:*/*")).returncode == code
+
+
 def test_explain_names_common_mistakes(broker: Broker) -> None:
     for flag, secret, cause in (
         ("--api", token("mq.read:*/*"), "needs the tag management"),

@@ -39,7 +39,7 @@ pub(crate) struct Service {
     caches_refusals: bool,
     client: Client,
     cache: Cache<Verdict>,
-    /// The keys of the URLs that have allowed or denied a request.
+    /// The keys of the URLs that have allowed or denied a request since they last rejected one.
     verified: Mutex<BTreeSet<&'static str>>,
 }
 
@@ -121,7 +121,23 @@ impl Service {
         form: &Form,
         uses_get: bool,
     ) -> Result<Cached<Verdict>, String> {
-        let request = self.provider.request(self.send((key, url), form, uses_get));
+        let sending = async {
+            match self.send((key, url), form, uses_get).await {
+                // One user's input can cause this, so a probe decides whether the URL still works.
+                Err(cause) if cause.starts_with(REJECTED) => {
+                    lock(&self.verified).remove(key);
+                    self.provider.request_probe();
+                    Ok(Err(cause))
+                }
+                result => result.map(Ok),
+            }
+        };
+        let request = async {
+            self.provider
+                .request(Box::pin(sending))
+                .await
+                .unwrap_or_else(Err)
+        };
         let is_kept = |it: &Verdict| it.is_some() || self.caches_refusals;
         self.cache
             .fetch(self.key(url, form), request, is_kept)
@@ -180,7 +196,7 @@ impl Service {
         }
     }
 
-    /// Sends a complete request to each URL that has never worked. `OPTIONS` cannot reveal a wrong
+    /// Sends a complete request to each URL that is not verified. `OPTIONS` cannot reveal a wrong
     /// path, because many frameworks respond to it in the same way for all paths.
     async fn verify_urls(self: &Arc<Self>) -> Result<(), String> {
         let config = &self.config;

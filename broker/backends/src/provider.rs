@@ -94,7 +94,7 @@ impl Provider {
         result
     }
 
-    pub(crate) fn timed_out(&self) -> String {
+    fn timed_out(&self) -> String {
         format!("no response within {} ms", self.timeout.as_millis())
     }
 
@@ -111,6 +111,11 @@ impl Provider {
         let mut state = lock(&self.state);
         state.setup = Some(result);
         self.report(&mut state, Instant::now());
+    }
+
+    /// Makes the next probe run even if the provider is busy.
+    pub(crate) fn request_probe(&self) {
+        lock(&self.state).setup.take_if(|it| it.is_ok());
     }
 
     fn report(&self, state: &mut State, now: Instant) {

@@ -331,8 +331,6 @@ async fn additional_issuer_applies_only_to_its_own_provider() {
 #[tokio::test]
 async fn token_that_expires_during_the_download_of_its_key_is_refused() {
     let server = mock::Server::start(None, |_| {
-        // tidy: allow sleep: the token has one millisecond left; a longer pause changes nothing.
-        std::thread::sleep(Duration::from_millis(2));
         mock::response(200, json!({"keys": [jwk(2)]}).to_string())
     });
     let server = server.await.expect("listens");
@@ -344,7 +342,7 @@ async fn token_that_expires_during_the_download_of_its_key_is_refused() {
 }
 
 #[tokio::test]
-async fn rejected_request_denies_a_permission_and_is_reported() {
+async fn rejected_request_denies_a_permission_and_is_reported_only_if_the_probe_fails_too() {
     let server = mock::Server::start(None, |request| {
         let status = request.uri().path()[1..].parse().expect("is a status");
         mock::response(status, "allow")
@@ -370,6 +368,8 @@ async fn rejected_request_denies_a_permission_and_is_reported() {
             .decide(&question)
             .await;
         assert_eq!(decided.ok().map(|it| it.0.is_allowed), expected, "{status}");
+        assert_eq!(backends.problems().is_empty(), expected.is_some());
+        backends.maintain().await;
         assert_eq!(backends.problems().len(), 1);
     }
 }
@@ -434,5 +434,27 @@ async fn configured_name_claims_replace_the_default_ones() {
     ] {
         let user = log_in(&backends, "", &token).await.expect("is valid");
         assert_eq!(&*user.name, name);
+    }
+}
+
+#[tokio::test]
+async fn rejection_of_one_user_is_no_outage_but_a_removed_url_is() {
+    let rejected = Arc::new(Mutex::new(""));
+    let shared = Arc::clone(&rejected);
+    let server = mock::Server::start(None, move |request| {
+        let is_rejected = request.body().starts_with(lock(&shared).as_bytes());
+        mock::response(if is_rejected { 404 } else { 200 }, "deny")
+    });
+    let server = server.await.expect("listens");
+    let url = format!("http://{}/", server.address);
+    let backends = backends(&[("auth_backends", "http"), ("auth_http.user_path", &url)]);
+    for (prefix, problems) in [("username=ann", 0), ("username=", 1)] {
+        *lock(&rejected) = prefix;
+        log_in(&backends, "ann", "x")
+            .await
+            .expect_err("is rejected");
+        assert!(backends.problems().is_empty());
+        backends.maintain().await;
+        assert_eq!(backends.problems().len(), problems);
     }
 }

@@ -79,8 +79,8 @@ impl OAuth2 {
         }
         let began = Instant::now();
         let reloaded = self.server_of(&token)?.1.reload().await;
-        // The token may have expired during the download.
-        let now = now + began.elapsed().as_millis() as u64;
+        // The token may have expired during the download, whose duration is rounded up.
+        let now = now + began.elapsed().as_nanos().div_ceil(1_000_000) as u64;
         let user = self.check(&token, now, trace)?;
         user.ok_or_else(|| reloaded.map_or_else(Failure::Unavailable, |()| unknown_key(&token)))
     }
