@@ -224,7 +224,7 @@ fn review_detaches_only_the_denied_source() {
             assert_eq!(decide(&mut rig, Some(true)), ["attach"]);
         }
         rig.world.wait_ms(30_000);
-        rig.bytes(warren_protocol::amqp10::frame::HEARTBEAT);
+        rig.bytes(frame::HEARTBEAT);
         review(&mut rig.world, rig.client, denied);
         assert_eq!(rig.bytes(&[]), [FORBIDDEN], "{denied}");
     }
