@@ -22,7 +22,7 @@ auth_oauth2.scope_aliases.1.alias = api://mq/Queues.Read
 auth_oauth2.scope_aliases.1.scope = mq.read:*/*
 """
 # The decisions of Warren and of RabbitMQ. docs/operate/oauth2.md explains each difference.
-YES, NO, STRICTER = (True, True), (False, False), (False, True)
+YES, NO, STRICTER, ONLY_WARREN = (True, True), (False, False), (False, True), (True, False)
 READ, NOW = "mq.read:*/*", int(time.time())
 
 
@@ -108,8 +108,8 @@ CASES = [
     ("internal name", token(READ, sub="guest"), "declare / a", NO),
     ("internal name", token(READ, sub="guest"), "GET /api/users", NO),
     ("preferred name", token(preferred_username="bob"), "sign / bob", YES),
-    ("unlisted name claim", token(sub=None, client_id="app"), "sign / app", NO),
-    ("unlisted name claim", token(sub=None, client_id="app"), "sign / unknown", YES),
+    ("unlisted name claim", token(sub=None, client_id="app"), "sign / app", ONLY_WARREN),
+    ("unlisted name claim", token(sub=None, client_id="app"), "sign / unknown", STRICTER),
     ("no name", token(sub=None), "sign / unknown", YES),
     ("list of scopes", token([READ]), "get / q", YES),
     ("scopes per server", token(None, extra={"mq": ["read:*/*"]}), "get / q", YES),

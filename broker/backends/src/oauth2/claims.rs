@@ -39,16 +39,13 @@ pub(super) fn user(
     claims: &Claims,
     trace: &mut Trace,
 ) -> Result<ExternalUser, String> {
-    let names = match &server.name_claims {
-        Some(names) if !names.is_empty() => Vec::from_iter(names.iter().map(String::as_str)),
-        _ => vec!["sub", "client_id"],
-    };
-    let named = names
-        .iter()
-        .find_map(|&it| Some((it, claims.get(it)?.as_str()?)));
+    let preferred = server.name_claims.iter().flatten().map(String::as_str);
+    let named = preferred
+        .chain(["sub", "client_id"])
+        .find_map(|it| Some((it, claims.get(it)?.as_str()?)));
     trace.note(|| match named {
         Some((claim, name)) => format!("claim '{claim}' names the user '{name}'"),
-        None => format!("none of the claims {names:?} names the user"),
+        None => "no claim names the user".to_owned(),
     });
     let mut collector = Collector {
         server,

@@ -80,7 +80,7 @@ pub(crate) const SECTION: Section = Section {
         row!(server, "scope_aliases".list(),
             "`ALIAS = SCOPES`, or `N.alias = ALIAS` with `N.scope = SCOPES`."),
         row!(server, "preferred_username_claims".list(),
-            "The claims that name the user. Default: `sub` and `client_id`."),
+            "The claims that name the user, before `sub` and `client_id`."),
         row!(server, "resource_server_type",
             "The `type` of the entries of `authorization_details` that apply."),
         row!(provider, "issuer",
