@@ -49,12 +49,13 @@ fn messages_in_another_shard_are_deleted_only_by_a_clean_start() {
 #[test]
 fn quorum_queue_counts_only_sent_messages_after_a_disconnect() {
     let mut rig = Rig::new();
-    // The queue's first message matches no subscription, so the session discards it.
+    // The queue's first message is transient, so it is settled when it is sent.
     rig.world = unsent::world_with_retries(QUEUE);
     rig.world.bind("amq.topic", QUEUE, "one");
     let client = rig.open(persistent("c"));
     rig.inject(&[message("one", "x", 1)]);
-    rig.expect(client, &["CONNACK present", "one=x q1 #2"]);
+    let first = format!("{QUEUE}=sent");
+    rig.expect(client, &["CONNACK present", &first, "one=x q1 #2"]);
     unsent::assert_only_sent_message_counts(&mut rig.world, QUEUE, false, |world| {
         world.disconnect(client);
     });
