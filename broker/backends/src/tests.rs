@@ -424,13 +424,13 @@ async fn sign_on_without_endpoints_is_reported_although_the_keys_work() {
 }
 
 #[tokio::test]
-async fn configured_name_claims_replace_the_default_ones() {
+async fn token_without_a_preferred_claim_keeps_its_own_name() {
     let key = "auth_oauth2.preferred_username_claims";
     let token = with_claims(json!({"sub": null, "client_id": "app"}));
     for (backends, name) in [
         (oauth2(&[]), "app"),
-        (oauth2(&[(key, "email")]), "unknown"),
-        (oauth2(&[(key, "client_id")]), "app"),
+        (oauth2(&[(key, "email")]), "app"),
+        (oauth2(&[(key, "iss")]), "us"),
     ] {
         let user = log_in(&backends, "", &token).await.expect("is valid");
         assert_eq!(&*user.name, name);
