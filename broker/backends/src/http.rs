@@ -1,6 +1,6 @@
 //! The HTTP backend, with RabbitMQ's requests and responses (decision 0142).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
@@ -41,6 +41,8 @@ pub(crate) struct Service {
     cache: Cache<Verdict>,
     /// The keys of the URLs that have allowed or denied a request since they last rejected one.
     verified: Mutex<BTreeSet<&'static str>>,
+    /// The test request of each URL that has ever passed its test.
+    passed_tests: Mutex<BTreeMap<&'static str, Arc<Form>>>,
 }
 
 /// Asks the service for the permissions of one user.
@@ -66,6 +68,7 @@ impl Service {
             .with_response_limit(RESPONSE_BYTES_MAX),
             cache: Cache::new(auth.cache_ttl, auth.cache_entries_max),
             verified: Mutex::default(),
+            passed_tests: Mutex::default(),
             config,
         }))
     }
@@ -238,9 +241,21 @@ impl Service {
             return Ok(());
         };
         let sent = self.send((key, url), &form, uses_get).await;
-        sent.map(drop).map_err(|it| {
+        sent.map_err(|it| {
             format!("{it}; the URL must respond with deny for the user '{PROBE_NAME}'")
-        })
+        })?;
+        lock(&self.passed_tests).insert(key, Arc::new(form));
+        Ok(())
+    }
+
+    /// Fails if a permission's URL no longer passes a test that it has passed before, for example
+    /// because a proxy has lost its route to the service.
+    async fn repeat_test(&self, (key, url): (&'static str, &str)) -> Result<(), String> {
+        let Some(form) = lock(&self.passed_tests).get(key).cloned() else {
+            return Ok(());
+        };
+        let sending = self.send((key, url), &form, self.config.uses_get);
+        self.provider.request(Box::pin(sending)).await.map(drop)
     }
 }
 
@@ -352,6 +367,7 @@ impl Authorizer for Permissions {
                 // Permissions outlast an outage, but many services respond like this for a user
                 // that was removed.
                 Err(cause) if cause.starts_with(REJECTED) => {
+                    self.service.repeat_test((key, url)).await?;
                     let denied = Decision {
                         is_allowed: false,
                         valid_ms: 0,

@@ -458,3 +458,30 @@ async fn rejection_of_one_user_is_no_outage_but_a_removed_url_is() {
         assert_eq!(backends.problems().len(), problems);
     }
 }
+
+#[tokio::test]
+async fn url_that_starts_to_reject_everybody_revokes_no_permission() {
+    let rejected = Arc::new(Mutex::new("nobody"));
+    let shared = Arc::clone(&rejected);
+    let server = mock::Server::start(None, move |request| {
+        let is_rejected = request.body().starts_with(lock(&shared).as_bytes());
+        mock::response(if is_rejected { 404 } else { 200 }, "allow")
+    });
+    let server = server.await.expect("listens");
+    let url = format!("http://{}/", server.address);
+    let backends = backends(&[
+        ("auth_backends", "http"),
+        ("auth_http.http_method", "post"),
+        ("auth_http.user_path", &url),
+        ("auth_http.vhost_path", &url),
+    ]);
+    backends.maintain().await;
+    let user = log_in(&backends, "ann", "x").await.expect("is allowed");
+    let authorizer = user.authorizer().expect("is remote");
+    for (prefix, expected) in [("username=ann", Some(false)), ("username=", None)] {
+        *lock(&rejected) = prefix;
+        let decided = authorizer.decide(&Question::new(&"/".into(), None)).await;
+        assert_eq!(decided.ok().map(|it| it.0.is_allowed), expected, "{prefix}");
+        assert_eq!(backends.problems().is_empty(), expected.is_some());
+    }
+}
