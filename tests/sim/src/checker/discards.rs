@@ -65,7 +65,10 @@ impl Checker {
         if lost.len() > self.damaged.len() {
             self.violate(
                 "accounted",
-                format!("{:?} was accepted and is gone", lost[0]),
+                format!(
+                    "{lost:?} were accepted and are gone; corrupt: {:?}",
+                    self.damaged
+                ),
             );
         }
         if self.counters.last.is_empty() {

@@ -32,8 +32,10 @@ impl World {
         self.let_expire();
         self.add_drains();
         self.settle();
+        // Some corrupt messages are discarded, so their number does not show whether the remaining
+        // messages are corrupt or only wait for a retry.
         for _ in 0..DAMAGED_TIMES {
-            if self.has_only_damaged() {
+            if self.remaining_messages() == 0 {
                 break;
             }
             self.pass(DAMAGED_MICROS);
@@ -60,12 +62,10 @@ impl World {
         self.checker.nothing_is_in_flight();
     }
 
-    /// Whether all remaining messages have corrupt bodies.
-    fn has_only_damaged(&self) -> bool {
+    fn remaining_messages(&self) -> u64 {
         let shards = (1..=self.run_options.node.lane.shards).map(ShardId);
         let node = self.node.as_ref();
-        let left = node.map_or(0, |node| node.message_count(&shards.collect()));
-        left <= self.checker.damaged() as u64
+        node.map_or(0, |node| node.message_count(&shards.collect()))
     }
 
     fn end_all_faults(&mut self) {
