@@ -85,7 +85,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         }
     }
 
-    fn begin_row_catch_up(&mut self, now: Instant) {
+    pub(super) fn begin_row_catch_up(&mut self, now: Instant) {
         if self.cluster_version() < ROW_GAPS_SINCE || broken!("no_row_catch_up") {
             return;
         }
@@ -126,6 +126,8 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 });
                 state.report_at = now;
             } else {
+                // A newer copy that lacks the version is from a restarted owner, so ask it again.
+                let wanted = wanted.filter(|it| copied < *it);
                 state.awaited.insert(owner, wanted);
             }
         }

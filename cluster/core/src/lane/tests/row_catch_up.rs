@@ -219,3 +219,24 @@ fn change_waits_for_a_node_that_has_caught_up_since_the_leaders_last_report() {
     bind(&mut net, owner);
     assert_eq!(net.committed(owner), []);
 }
+
+#[test]
+fn owner_that_restarts_after_its_response_is_asked_again() {
+    let (mut net, [leader, owner, router]) = cluster(ROW_GAPS_SINCE);
+    bind(&mut net, owner);
+    let id = net.id(owner);
+    let before_restart = net.lane(router).row_sync.copied_version(id);
+    net.crash(owner);
+    net.start(owner);
+    net.link(leader, owner);
+    net.link(router, owner);
+    net.pass(2_000);
+    let lane = net.nodes[router].lane.as_mut().expect("started");
+    assert!(!lane.row_sync.copied_version(id).includes(before_restart));
+    lane.begin_row_catch_up(net.now.mono);
+    lane.row_catch_up
+        .receive_response(id, u64::MAX, before_restart);
+    assert!(!routes(&net, router));
+    wait_until_routing(&mut net, router, 1_000);
+    assert_eq!(gaps(&net, leader), []);
+}
