@@ -437,15 +437,20 @@ async fn token_without_a_preferred_claim_keeps_its_own_name() {
     }
 }
 
-#[tokio::test]
-async fn rejection_of_one_user_is_no_outage_but_a_removed_url_is() {
-    let rejected = Arc::new(Mutex::new(""));
+/// Responds with `verdict`, or with 404 if the request's body starts with the returned prefix.
+async fn rejecting_service(verdict: &'static str) -> (mock::Server, Arc<Mutex<&'static str>>) {
+    let rejected = Arc::new(Mutex::new("nobody"));
     let shared = Arc::clone(&rejected);
     let server = mock::Server::start(None, move |request| {
         let is_rejected = request.body().starts_with(lock(&shared).as_bytes());
-        mock::response(if is_rejected { 404 } else { 200 }, "deny")
+        mock::response(if is_rejected { 404 } else { 200 }, verdict)
     });
-    let server = server.await.expect("listens");
+    (server.await.expect("listens"), rejected)
+}
+
+#[tokio::test]
+async fn rejection_of_one_user_is_no_outage_but_a_removed_url_is() {
+    let (server, rejected) = rejecting_service("deny").await;
     let url = format!("http://{}/", server.address);
     let backends = backends(&[("auth_backends", "http"), ("auth_http.user_path", &url)]);
     for (prefix, problems) in [("username=ann", 0), ("username=", 1)] {
@@ -461,13 +466,7 @@ async fn rejection_of_one_user_is_no_outage_but_a_removed_url_is() {
 
 #[tokio::test]
 async fn url_that_starts_to_reject_everybody_revokes_no_permission() {
-    let rejected = Arc::new(Mutex::new("nobody"));
-    let shared = Arc::clone(&rejected);
-    let server = mock::Server::start(None, move |request| {
-        let is_rejected = request.body().starts_with(lock(&shared).as_bytes());
-        mock::response(if is_rejected { 404 } else { 200 }, "allow")
-    });
-    let server = server.await.expect("listens");
+    let (server, rejected) = rejecting_service("allow").await;
     let url = format!("http://{}/", server.address);
     let backends = backends(&[
         ("auth_backends", "http"),
