@@ -25,6 +25,6 @@ mod testing;
 
 use warren_broker_model::splitmix;
 pub use warren_broker_model::{
-    auth, definitions, exception, ids, interchange, message, names, options, printable, protocol,
-    topology,
+    auth, definitions, exception, glob, ids, interchange, message, names, options, printable,
+    protocol, topology,
 };

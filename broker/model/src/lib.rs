@@ -10,6 +10,7 @@
 pub mod auth;
 pub mod definitions;
 pub mod exception;
+pub mod glob;
 pub mod ids;
 pub mod interchange;
 pub mod message;

@@ -13,6 +13,7 @@ pub mod cluster;
 pub mod connection_limit;
 pub mod control;
 pub mod definitions;
+pub mod devices;
 pub mod doctor;
 pub mod exclusive_job;
 pub mod grpc_status;

@@ -72,6 +72,11 @@ pub(super) fn handle_event(session: &mut impl Handler, event: Event, cx: &mut St
             }
         }
         Event::LimitAdded => client.count_if_limited(cx.env.topology),
+        Event::ClientRulesChanged => {
+            if client.is_open() {
+                session.rules_changed(cx);
+            }
+        }
         Event::PermissionsChanged(changed) => {
             if client.endpoint.principal.is_affected_by(&changed) {
                 recheck_permissions(session, cx);

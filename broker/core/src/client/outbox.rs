@@ -29,6 +29,8 @@ pub struct Outbox {
     tail_sent: usize,
     /// Unsent bytes of `chunks`.
     chunk_bytes: usize,
+    /// The number of sent bytes, which wraps around.
+    sent: u32,
     is_closed: bool,
 }
 
@@ -46,11 +48,8 @@ impl Outbox {
 
     /// Fills `slices` with the unsent bytes in order, and returns the number of slices used.
     pub fn fill<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
-        let tail = &self.tail[self.tail_sent..];
-        let parts = self.chunks.iter().map(Bytes::as_ref).chain([tail]);
-        let parts = parts.filter(|part| !part.is_empty());
         let mut used = 0;
-        for (slice, part) in slices.iter_mut().zip(parts) {
+        for (slice, part) in slices.iter_mut().zip(self.parts()) {
             *slice = IoSlice::new(part);
             used += 1;
         }
@@ -59,6 +58,7 @@ impl Outbox {
 
     /// Removes the first `bytes` bytes, which have been written.
     pub fn advance(&mut self, mut bytes: usize) {
+        self.sent = self.sent.wrapping_add(bytes as u32);
         while let Some(chunk) = self.chunks.front_mut() {
             let step = bytes.min(chunk.len());
             chunk.advance(step);
@@ -86,6 +86,31 @@ impl Outbox {
     #[must_use]
     pub fn is_closed(&self) -> bool {
         self.is_closed
+    }
+
+    /// The position after the last byte in the connection's output. It wraps around.
+    pub(crate) fn end(&self) -> u32 {
+        self.sent.wrapping_add(self.len() as u32)
+    }
+
+    /// The bytes that were added since an earlier [`Self::end`]. It returns none if some of them
+    /// have been sent.
+    pub(crate) fn copy_from(&self, position: u32) -> Vec<u8> {
+        let mut skipped = position.wrapping_sub(self.sent) as usize;
+        let mut copy = Vec::with_capacity(self.len().saturating_sub(skipped));
+        for part in self.parts() {
+            copy.extend_from_slice(part.get(skipped..).unwrap_or_default());
+            skipped = skipped.saturating_sub(part.len());
+        }
+        copy
+    }
+
+    /// The unsent bytes in order.
+    #[inline]
+    fn parts(&self) -> impl Iterator<Item = &[u8]> {
+        let tail = &self.tail[self.tail_sent..];
+        let parts = self.chunks.iter().map(Bytes::as_ref).chain([tail]);
+        parts.filter(|part| !part.is_empty())
     }
 
     /// The buffer to which small frames are appended.
@@ -136,6 +161,7 @@ impl Outbox {
         if self.is_empty() {
             *self = Self {
                 is_closed: self.is_closed,
+                sent: self.sent,
                 ..Self::default()
             };
         }

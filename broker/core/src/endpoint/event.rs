@@ -67,6 +67,8 @@ pub enum Event {
     /// A vhost or a user has a new limit, towards which open connections count. It is sent to every
     /// session of the node.
     LimitAdded,
+    /// A ban or a trace has changed that may apply to this session's MQTT client.
+    ClientRulesChanged,
 }
 
 /// A list of pairs of a user and a vhost.

@@ -29,6 +29,8 @@ pub enum Rejection {
     Tls,
     Credentials,
     Vhost,
+    /// An operator has banned the MQTT client.
+    Banned,
     /// Any other error before the connection is open.
     Handshake,
     /// A valid publish that a queue or a store did not accept.
@@ -38,7 +40,7 @@ pub enum Rejection {
 }
 
 impl Rejection {
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 12] = [
         Self::NodeLimit,
         Self::Unavailable,
         Self::LoginTimeout,
@@ -47,6 +49,7 @@ impl Rejection {
         Self::Tls,
         Self::Credentials,
         Self::Vhost,
+        Self::Banned,
         Self::Handshake,
         Self::NotStored,
         Self::Invalid,
@@ -64,6 +67,7 @@ impl Rejection {
             Self::Tls => "tls",
             Self::Credentials => "credentials",
             Self::Vhost => "vhost",
+            Self::Banned => "banned",
             Self::Handshake => "handshake",
             Self::NotStored => "not-stored",
             Self::Invalid => "invalid",

@@ -106,6 +106,7 @@ impl MqttSession {
             | Reason::SESSION_TAKEN_OVER
             | Reason::SERVER_SHUTTING_DOWN => return,
             Reason::SERVER_BUSY | Reason::SERVER_UNAVAILABLE => Rejection::Unavailable,
+            Reason::BANNED => Rejection::Banned,
             Reason::QUOTA_EXCEEDED => Rejection::Limit,
             _ => Rejection::Handshake,
         };

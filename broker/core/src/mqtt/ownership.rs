@@ -168,6 +168,7 @@ impl MqttSession {
         if self.pause_will(cx.now) || !self.may_claim(cx)? {
             return Ok(());
         }
+        self.recheck_rules(cx)?;
         let (vhost, client_id) = (self.vhost(cx)?, Arc::clone(&self.terms.client_id));
         let (session, nonce) = (
             self.client.endpoint.id,
@@ -314,6 +315,8 @@ impl MqttSession {
                 Ok(())
             }
             MqttReply::Connected(connected) => {
+                // The node may have announced a new rule before it knew this client's id.
+                self.recheck_rules(cx)?;
                 if let Some(handshake) = &mut self.handshake
                     && self.reconciliation.is_none()
                 {
@@ -347,6 +350,11 @@ impl MqttSession {
                 let text = "the vhost has reached its limit of sessions, or a node's disk is full";
                 Err(Failure::new(Reason::QUOTA_EXCEEDED, text))
             }
+            MqttReply::Ended(EndReason::Evicted) => {
+                let text = "an operator has disconnected the client";
+                Err(Failure::new(Reason::ADMINISTRATIVE_ACTION, text))
+            }
+            MqttReply::Listing(_) => Ok(()),
             MqttReply::Ticket(ticket) => {
                 if let Some(ownership) = &mut self.ownership {
                     ownership.ticket = ticket.max(ownership.ticket);

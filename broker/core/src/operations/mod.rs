@@ -9,6 +9,7 @@
 
 mod bindings;
 pub mod cleanups;
+pub mod client_rules;
 mod exchanges;
 pub mod incarnations;
 pub mod limits;

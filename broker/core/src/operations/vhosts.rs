@@ -154,6 +154,12 @@ pub fn delete(topology: &Topology, name: &str) -> Vec<Transaction> {
         removal.queue(queue);
         removal.take_parts().for_each(|piece| gathered.add(piece));
     }
+    for write in super::client_rules::deletions(vhost) {
+        gathered.add(Transaction {
+            preconditions: Vec::new(),
+            writes: vec![write],
+        });
+    }
     let row = VhostKey { name }.encode();
     let mut last = Transaction {
         preconditions: vec![Precondition::Unchanged(row.clone(), vhost.version())],

@@ -16,6 +16,8 @@ pub const MQTT_SINCE: u32 = 4;
 /// The cluster version from which stores restore wills, forward restored retained messages, and
 /// cancel the will of an offline session.
 pub const WILL_CONTROL_SINCE: u32 = 5;
+/// The cluster version from which stores list and evict sessions, and all nodes enforce bans.
+pub const DEVICES_SINCE: u32 = 5;
 
 /// The longest client id that fits into the name of its session's queue.
 pub const CLIENT_ID_BYTES_MAX: usize = NAME_BYTES_MAX - SESSION_PREFIX.len() - SESSION_SUFFIX.len();

@@ -23,11 +23,11 @@ use super::{
 use super::{apply_order, effective_options};
 use crate::definitions::links::Component;
 use crate::definitions::{
-    BindingFields, BindingKey, ConnectionRow, DestinationKind, ExchangeKey, ExchangeRow,
-    IncarnationRow, InitialVersion, Mute, OptionalCheck, ParameterKey, ParameterRow, Pattern,
-    PermissionKey, PermissionRow, PolicyKey, PolicyKind, PolicyRow, Predeclared, QueueKey,
-    QueueRow, RowError, RowStore, Tombstone, TopicPermissionKey, TopicPermissionRow, UserKey,
-    UserRow, VhostKey, VhostLimits, VhostRow, kind,
+    BindingFields, BindingKey, ClientRule, ConnectionRow, DestinationKind, ExchangeKey,
+    ExchangeRow, IncarnationRow, InitialVersion, Mute, OptionalCheck, ParameterKey, ParameterRow,
+    Pattern, PermissionKey, PermissionRow, PolicyKey, PolicyKind, PolicyRow, Predeclared, QueueKey,
+    QueueRow, RowError, RowStore, Selector, Tombstone, TopicPermissionKey, TopicPermissionRow,
+    UserKey, UserRow, VhostKey, VhostLimits, VhostRow, kind,
 };
 use crate::names::Name;
 
@@ -82,6 +82,7 @@ impl Topology {
             kind::BINDING,
             kind::TOMBSTONE,
             kind::CONNECTION,
+            kind::AUTHOR,
         ];
         if step.store == RowStore::Local && !of_node.contains(&kind) {
             let field = "the kind of a node-local row";
@@ -192,6 +193,11 @@ impl Topology {
         } else if let Some(component) = Component::from_name(key.component) {
             self.in_vhost(key.vhost, step, |vhost, _| {
                 vhost.link_parameters.put(component, key.name, row, version);
+            });
+        } else if let Some((kind, selector)) = Selector::of_key(key) {
+            let rule = row.and_then(|row| ClientRule::of_row(key, &row));
+            self.in_vhost(key.vhost, step, |vhost, _| {
+                vhost.client_rules[kind as usize].put(selector, rule);
             });
         } else if key == ParameterKey::global(key.name) {
             if OptionalCheck::from_parameter(key.name).is_some() {
@@ -423,6 +429,7 @@ impl Vhost {
             unbound: OrdSet::new(),
             policies: Arc::default(),
             link_parameters: Default::default(),
+            client_rules: Default::default(),
             limits: None,
             refusing: PackedSet::default(),
             may_refuse: false,

@@ -38,6 +38,7 @@ mod apply_order;
 mod binding;
 mod binding_index;
 mod build;
+mod client_rules;
 mod connection_counts;
 mod direct;
 mod disabled_patterns;
@@ -64,6 +65,7 @@ mod web_sessions;
 
 pub use binding::{Binding, BindingArguments, SharedFields};
 use binding_index::BindingIndex;
+pub use client_rules::ClientRules;
 pub use connection_counts::Open;
 use connection_counts::Usage;
 pub use effective_options::{PublishRules, explain};
@@ -172,6 +174,8 @@ pub struct Vhost {
     unbound: OrdSet<Name>,
     policies: Arc<Policies>,
     link_parameters: LinkParameters,
+    /// The bans and the traces of MQTT clients.
+    client_rules: [ClientRules; 2],
     /// The limits, and the version of their row.
     limits: Option<(Version, VhostLimits)>,
     /// Queues whose own arguments make them refuse publishes.

@@ -279,6 +279,7 @@ pub async fn start(
     let cluster = Arc::new(cluster);
     warren_runtime::backup::peers::serve(broker, &cluster);
     warren_runtime::doctor::serve(broker, &cluster);
+    warren_runtime::devices::serve(broker, &cluster);
     // Expose the cluster now, because an operator may have to intervene before the node is ready.
     broker.set_cluster(Arc::clone(&cluster));
     statistics::start(broker, &cluster);

@@ -2,13 +2,13 @@
 //! result would suggest that the action never happened.
 
 /// The kinds of definitions, and the verbs that apply to each of them.
-const DEFINITIONS: &str = "binding definition exchange mute operator-policy parameter permission \
-                           policy queue topic-permission user vhost vhost-limits vhost-protection \
-                           vhost-tracing";
+const DEFINITIONS: &str = "binding definition exchange mqtt-ban mqtt-trace mute operator-policy \
+                           parameter permission policy queue topic-permission user vhost \
+                           vhost-limits vhost-protection vhost-tracing";
 const CHANGES: &str = "create change delete";
 
 /// Other kinds, with their verbs.
-const OTHERS: [(&str, &str); 19] = [
+const OTHERS: [(&str, &str); 21] = [
     ("administrator", "create revoke"),
     ("audit", "gap overflow"),
     ("authority", "rotate"),
@@ -21,6 +21,8 @@ const OTHERS: [(&str, &str); 19] = [
     ("link", "restart"),
     ("login", ""),
     ("message", "browse get move publish replay"),
+    ("mqtt-retained", "delete import"),
+    ("mqtt-session", "disconnect end"),
     (
         "node",
         "add change configure drain join remove replace resume shutdown start stop",

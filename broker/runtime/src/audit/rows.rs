@@ -10,8 +10,8 @@ use warren_broker_core::definitions::links::Component;
 use warren_broker_core::definitions::{
     BindingKey, DestinationKind, ExchangeKey, ExchangeRow, InitialVersion, Mute, ParameterKey,
     ParameterRow, PermissionKey, PermissionRow, PolicyKey, PolicyKind, PolicyRow, QueueKey,
-    QueueRow, RowError, TopicPermissionKey, TopicPermissionRow, UserKey, UserRow, VhostKey,
-    VhostRow, kind,
+    QueueRow, RowError, Selector, TopicPermissionKey, TopicPermissionRow, UserKey, UserRow,
+    VhostKey, VhostRow, kind,
 };
 use warren_broker_core::interchange::arguments_text;
 use warren_broker_core::topology::Topology;
@@ -66,7 +66,7 @@ pub(super) fn changes(
             | kind::CONNECTION
             | kind::WEB_SESSION
             | kind::LINK_STATE => continue,
-            kind::PARAMETER if *row == InitialVersion::KEY.encode() => continue,
+            kind::PARAMETER if is_of_cluster(row) => continue,
             _ if who.is_administrator && !is_object(row) => Trail::Administration,
             _ if !who.is_administrator && is_transient(topology, row, after.as_deref()) => {
                 Trail::Transient
@@ -86,6 +86,12 @@ pub(super) fn changes(
 
 fn is_object(row: &RowKey) -> bool {
     matches!(row.kind, kind::QUEUE | kind::EXCHANGE | kind::BINDING)
+}
+
+/// Whether a parameter is the cluster's own record, which is no definition.
+fn is_of_cluster(row: &RowKey) -> bool {
+    ParameterKey::decode(&row.key)
+        .is_ok_and(|it| it.component == InitialVersion::KEY.component && it.vhost.is_empty())
 }
 
 /// Whether the row is a queue that is deleted with its clients, or a binding to such a queue.
@@ -156,6 +162,9 @@ fn parameter_of(topology: &Topology, key: ParameterKey<'_>) -> Option<ParameterR
         return Some(topology.mute(key.name)?.to_row());
     }
     let vhost = topology.vhost(key.vhost)?;
+    if let Some((kind, selector)) = Selector::of_key(key) {
+        return Some(vhost.client_rules(kind).get(&selector)?.to_row());
+    }
     if let Some(component) = Component::from_name(key.component) {
         return Some(
             vhost
@@ -343,6 +352,9 @@ impl RowChange {
             event.vhost(key.vhost).name(key.name)
         } else if key == Mute::key(key.name) {
             describe("mute")?.name(key.name)
+        } else if let Some((kind, selector)) = Selector::of_key(key) {
+            let event = describe(kind.component())?.with("type", selector.type_name());
+            event.vhost(key.vhost).name(selector.value())
         } else if is_secret(key.name) {
             self.begin("parameter").name(key.name)
         } else {

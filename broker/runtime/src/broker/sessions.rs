@@ -5,13 +5,17 @@
 //! - A task is woken at most once per lane step, and not while it is running, because it checks its
 //!   mailbox again before it sleeps.
 
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::task::Waker;
 
+use warren_broker_core::definitions::mqtt::client_hash;
 use warren_broker_core::dispatch::reply_address::ReplyAddress;
 use warren_broker_core::endpoint::event::Event;
 use warren_broker_core::ids::SessionId;
-use warren_cluster_core::ids::NodeId;
+use warren_cluster_core::ids::{Instant, NodeId};
+use warren_config::protocols::OptionalProtocol;
 
 use crate::lock::lock;
 
@@ -19,6 +23,8 @@ use crate::lock::lock;
 #[derive(Default)]
 pub struct Mailbox {
     inner: Mutex<Inner>,
+    /// When the connection last received bytes, by the clock of sessions.
+    last_input: AtomicU64,
 }
 
 #[derive(Default)]
@@ -32,6 +38,10 @@ struct Inner {
     is_changed: bool,
     /// The statistics collector waits for the session's report.
     is_report_requested: bool,
+    /// The low bits of the hash of an MQTT client's id.
+    mqtt_client: Option<u16>,
+    /// The protocol of the client's port, if that can be disabled.
+    protocol: Option<OptionalProtocol>,
 }
 
 impl Mailbox {
@@ -112,6 +122,24 @@ impl Mailbox {
     pub fn request_report(&self) {
         lock(&self.inner).is_report_requested = true;
         self.put([]);
+    }
+
+    #[inline]
+    pub fn note_input(&self, now: Instant) {
+        self.last_input.store(now.0, Ordering::Relaxed);
+    }
+
+    pub fn last_input(&self) -> Instant {
+        Instant(self.last_input.load(Ordering::Relaxed))
+    }
+
+    pub(super) fn set_protocol(&self, protocol: OptionalProtocol) {
+        lock(&self.inner).protocol = Some(protocol);
+    }
+
+    /// Makes the session receive the changes of bans and traces that can apply to this client.
+    pub fn set_mqtt_client(&self, client_id: &str) {
+        lock(&self.inner).mqtt_client = Some(client_hash(client_id.as_bytes()) as u16);
     }
 
     /// The session's reply consumers, as (channel, nonce).
@@ -246,6 +274,28 @@ impl Sessions {
         }
     }
 
+    /// Sends an event to the clients of this protocol's ports, even before their login.
+    pub(super) fn put_to_protocol(&self, protocol: OptionalProtocol, event: &Event) {
+        for mailbox in self.all() {
+            let own = lock(&mailbox.inner).protocol;
+            if own == Some(protocol) {
+                mailbox.put([event.clone()]);
+            }
+        }
+    }
+
+    /// Sends an event to the MQTT clients whose ids have these hashes, and perhaps to a few others.
+    /// `None` stands for all MQTT clients.
+    pub(crate) fn put_to_mqtt_clients(&self, hashes: &[Option<u64>], event: &Event) {
+        let hashes = BTreeSet::from_iter(hashes.iter().map(|it| it.map(|hash| hash as u16)));
+        for mailbox in self.all() {
+            let own = lock(&mailbox.inner).mqtt_client;
+            if own.is_some() && (hashes.contains(&None) || hashes.contains(&own)) {
+                mailbox.put([event.clone()]);
+            }
+        }
+    }
+
     /// See [`Mailbox::drop_unwritten_deliveries`].
     pub(crate) fn drop_unwritten_deliveries(&self) {
         self.all()
@@ -284,7 +334,7 @@ impl Sessions {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::sync::atomic::AtomicUsize;
 
     use super::*;
 
@@ -308,6 +358,23 @@ mod tests {
         sessions.wake_receivers();
         sessions.wake_receivers();
         assert_eq!(count.0.load(Ordering::Relaxed), 1);
+    }
+
+    #[test]
+    fn rule_for_one_client_id_wakes_no_other_session() {
+        let sessions = Sessions::new();
+        let mailboxes = [(); 3].map(|()| sessions.open(NodeId(1)).1);
+        mailboxes[0].set_mqtt_client("pump");
+        mailboxes[1].set_mqtt_client("valve");
+        for (hash, expected) in [(Some(client_hash(b"pump")), [1, 0, 0]), (None, [1, 1, 0])] {
+            sessions.put_to_mqtt_clients(&[hash], &Event::ClientRulesChanged);
+            let counts = mailboxes.each_ref().map(|mailbox| {
+                let mut events = Vec::new();
+                mailbox.take(&mut events);
+                events.len()
+            });
+            assert_eq!(counts, expected);
+        }
     }
 
     #[test]

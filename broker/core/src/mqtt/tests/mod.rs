@@ -6,6 +6,7 @@ mod connecting;
 mod delivering;
 mod exactly_once;
 mod imported;
+mod operators;
 mod other_features;
 mod permissions;
 mod pressure;

@@ -10,14 +10,14 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem;
 
 use warren_cluster_core::broken;
-use warren_cluster_core::ids::{Instant, NodeId, Now};
+use warren_cluster_core::ids::{Instant, NodeId, Now, Time};
 use warren_cluster_core::machine::Context;
 
 use super::read::Page;
 use super::retained::fits_quota;
 use super::{
     ConnectRequest, EndReason, MqttIndex, MqttInput, MqttReply, MqttRequest, Owner, Publisher,
-    SessionRecord, command, publisher_of,
+    SessionRecord, command, inspect, publisher_of,
 };
 use crate::definitions::mqtt::StoreOptions;
 use crate::ids::{Holder, QueueId, SessionId, Token};
@@ -72,6 +72,11 @@ pub(in crate::shard) struct MqttLeader {
     wake: Option<Instant>,
 }
 
+/// When a leader has issued this ticket.
+pub(super) fn ticket_time(ticket: u64) -> Time {
+    Time(ticket >> TICKET_BITS)
+}
+
 pub(super) fn reply_to(
     owner: Owner,
     token: Token,
@@ -93,7 +98,9 @@ impl MqttLeader {
     pub(in crate::shard) fn push(&mut self, input: MqttInput) {
         self.is_used = true;
         match &input.request {
-            MqttRequest::ReadRetained { .. } => self.reads.push_back(input),
+            MqttRequest::ReadRetained { .. } | MqttRequest::Inspect(_) => {
+                self.reads.push_back(input);
+            }
             _ => self.requests.push_back(input),
         }
     }
@@ -232,7 +239,7 @@ impl Shard {
                 self.check_flush((publisher, end), input, context);
             }
         }
-        self.read_retained(context);
+        self.serve_reads(context);
         self.leader.mqtt.run_timers(&self.mqtt, context);
     }
 
@@ -292,7 +299,7 @@ impl Shard {
     ) -> Option<MqttReply> {
         let now = context.now.wall.0;
         if request.ticket != 0 {
-            let is_stale = (request.ticket >> TICKET_BITS) + LOST_MILLIS <= now;
+            let is_stale = ticket_time(request.ticket).0 + LOST_MILLIS <= now;
             return is_stale.then_some(MqttReply::Ended(EndReason::Lost));
         }
         let record = SessionRecord::decode(&request.record)?;
@@ -352,26 +359,35 @@ impl Shard {
         reply_to(input.owner, input.token, reply, context);
     }
 
-    fn read_retained(&mut self, context: &mut Context<'_, Effect>) {
+    fn serve_reads(&mut self, context: &mut Context<'_, Effect>) {
         let mut examined = 0;
         while examined < STEP_TOPICS
             && let Some(input) = self.leader.mqtt.reads.pop_front()
         {
-            let (
-                Some(queue),
-                MqttRequest::ReadRetained {
-                    filter,
-                    after,
-                    live_from,
-                },
-            ) = (self.open_queue(input.store), &input.request)
-            else {
-                answer(input.owner.session, input.token, Reply::NoQueue, context);
-                continue;
+            let (reply, cost) = match (self.open_queue(input.store), &input.request) {
+                (Some(queue), MqttRequest::Inspect(query)) => {
+                    let (listing, cost) = inspect::answer(queue, query, context.now.wall);
+                    (Some(MqttReply::Listing(listing)), cost)
+                }
+                (
+                    Some(queue),
+                    MqttRequest::ReadRetained {
+                        filter,
+                        after,
+                        live_from,
+                    },
+                ) => {
+                    let page = Page::find(queue, filter, after, *live_from);
+                    let cost = page.examined;
+                    (page.read(queue, context), cost)
+                }
+                _ => {
+                    answer(input.owner.session, input.token, Reply::NoQueue, context);
+                    continue;
+                }
             };
-            let page = Page::find(queue, filter, after, *live_from);
-            examined += page.examined + PAGE_COST;
-            match page.read(queue, context) {
+            examined += cost + PAGE_COST;
+            match reply {
                 Some(reply) => reply_to(input.owner, input.token, reply, context),
                 None => self.leader.mqtt.suspended.push(input),
             }

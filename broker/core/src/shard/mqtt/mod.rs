@@ -7,12 +7,13 @@
 //!
 //! - Interface: `request`, with its encodings in `wire` and `command`.
 //! - Replicated state: `sessions` and `retained` change it, and `index` finds it.
-//! - Leader-only state: `leader`, and `read` for retained messages.
+//! - Leader-only state: `leader`, `read` for retained messages, and `inspect` for operators.
 //! - `client` is the part that runs on a connection's node.
 
 pub(super) mod client;
 mod command;
 mod index;
+mod inspect;
 mod leader;
 mod read;
 mod request;
@@ -20,6 +21,7 @@ mod retained;
 mod search;
 mod sessions;
 pub(super) mod wire;
+mod wire_inspect;
 
 use warren_cluster_core::ids::{BodyLocation, Time};
 use warren_cluster_core::machine::Context;
@@ -38,6 +40,7 @@ use crate::message::{self, MessageParts};
 pub use super::queue::store::{Owner, RetainedDelivery, UnsentRetained};
 pub(crate) use command::encode_publish;
 pub(super) use index::MqttIndex;
+pub use inspect::{LISTED_MAX, Listing, Query, RetainedSummary, SessionSummary};
 pub use leader::LOST_MILLIS;
 pub(super) use leader::MqttLeader;
 pub use request::{

@@ -2,7 +2,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::{Owner, RetainedDelivery, UnsentRetained};
+use super::{Listing, Owner, Query, RetainedDelivery, UnsentRetained};
 use crate::ids::{MessageId, QueueId, Token};
 use crate::message::{MessageParts, native};
 
@@ -70,6 +70,17 @@ pub enum MqttRequest {
         client_id: Bytes,
         ticket: u64,
     },
+    /// An operator's query. Answered by [`MqttReply::Listing`].
+    Inspect(Query),
+    /// Disconnects a client for an operator, as if its connection were lost. The reply is
+    /// [`EndReason::TakenOver`] if a connection with a newer ticket has taken the session. It needs
+    /// cluster version 5.
+    Evict {
+        client_id: Bytes,
+        ticket: u64,
+        /// The session also ends, whatever its expiry interval.
+        ends_session: bool,
+    },
 }
 
 impl MqttRequest {
@@ -82,6 +93,7 @@ impl MqttRequest {
                 | Self::CheckQuota { .. }
                 | Self::Flush { .. }
                 | Self::ReadRetained { .. }
+                | Self::Inspect(_)
         )
     }
 }
@@ -144,6 +156,7 @@ pub enum MqttReply {
         messages: Vec<Bytes>,
         next: Option<Bytes>,
     },
+    Listing(Listing),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -153,6 +166,8 @@ pub enum EndReason {
     Lost,
     /// The session was refused because of the limit on sessions or a full disk.
     Full,
+    /// An operator has disconnected the client or has ended its session.
+    Evicted,
 }
 
 /// The state with which a connection begins.

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - Only a session's owner changes it or consumes from its queue (rule 18). A former owner can
-//!   only add a missing queue.
+//!   only add a missing queue, and an operator can only disconnect the owner or end the session.
 //! - The command that removes a will from its session also forwards or deletes it (rule 19).
 //! - One command records a QoS 2 publish's packet id and begins to forward it (rule 20).
 //! - A session and its queue end in the same command.
@@ -120,6 +120,17 @@ impl Shard {
                     self.put_session(taken, context);
                 }
             }
+            MqttRequest::Evict {
+                client_id,
+                ticket,
+                ends_session,
+            } => {
+                // A repeated request finds no session, or one that is offline already.
+                if let Some(address) = self.address_of(input.store, client_id) {
+                    let end = (*ends_session, applying.meta.time);
+                    return self.evict(address, *ticket, end, context);
+                }
+            }
             MqttRequest::Update(steps) => self.update(address?, steps, context)?,
             MqttRequest::Disconnect {
                 publishes_will,
@@ -142,6 +153,27 @@ impl Shard {
                 }
             }
             _ => {}
+        }
+        Some(MqttReply::Done)
+    }
+
+    fn evict(
+        &mut self,
+        address: Address,
+        ticket: u64,
+        (ends_session, now): (bool, Time),
+        context: &mut Context<'_, Effect>,
+    ) -> Option<MqttReply> {
+        if self.session(address)?.ticket > ticket {
+            return Some(MqttReply::Ended(EndReason::TakenOver));
+        }
+        let mut taken = self.take_session(address, context)?;
+        if ends_session {
+            // An earlier leader's clock may have been ahead.
+            (taken.session.expiry, taken.session.offline_since) = (0, now);
+        }
+        if let Some(taken) = self.take_offline(taken, (EndReason::Evicted, now), context) {
+            self.put_session(taken, context);
         }
         Some(MqttReply::Done)
     }

@@ -9,7 +9,7 @@ use warren_cluster_core::send_buffer::SendBuffer;
 
 use super::{
     ConnectRequest, Connected, EndReason, MqttInput, MqttReply, MqttRequest, Owner, PacketStep,
-    RetainedDelivery, UnsentRetained, Will,
+    RetainedDelivery, UnsentRetained, Will, wire_inspect,
 };
 use crate::ids::{MessageId, QueueId, Token};
 use crate::shard::wire::{flag, put_count, put_name as put_bytes};
@@ -25,6 +25,8 @@ const DESCRIBE: u8 = 8;
 const GET_NEXT_ID: u8 = 9;
 const CHECK_QUOTA: u8 = 10;
 const CANCEL_WILL: u8 = 11;
+const INSPECT: u8 = 12;
+const EVICT: u8 = 13;
 
 const RELEASED: u8 = 1;
 const SENDING: u8 = 2;
@@ -44,23 +46,15 @@ const LOST: u8 = 6;
 const FULL: u8 = 7;
 const NEXT_ID: u8 = 8;
 const FITS: u8 = 9;
+const LISTING: u8 = 10;
+const EVICTED: u8 = 11;
 
 pub(in crate::shard) fn put_input(input: &MqttInput, out: &mut impl BufMut) {
     out.put_u64_le(input.store.0);
     input.owner.encode(out);
     out.put_u64_le(input.token.0);
     match &input.request {
-        MqttRequest::Connect(connect) => {
-            out.put_u8(CONNECT);
-            out.put_u64_le(connect.ticket);
-            out.put_u8(u8::from(connect.clean_start));
-            put_bytes(&connect.record, out);
-            out.put_u8(u8::from(connect.will.is_some()));
-            if let Some(will) = &connect.will {
-                out.put_u32_le(will.delay);
-                put_bytes(&will.message, out);
-            }
-        }
+        MqttRequest::Connect(connect) => put_connect(connect, out),
         MqttRequest::Watch => out.put_u8(WATCH),
         MqttRequest::Describe => out.put_u8(DESCRIBE),
         MqttRequest::NextId => out.put_u8(GET_NEXT_ID),
@@ -71,6 +65,19 @@ pub(in crate::shard) fn put_input(input: &MqttInput, out: &mut impl BufMut) {
         }
         MqttRequest::CancelWill { client_id, ticket } => {
             out.put_u8(CANCEL_WILL);
+            put_bytes(client_id, out);
+            out.put_u64_le(*ticket);
+        }
+        MqttRequest::Inspect(query) => {
+            out.put_u8(INSPECT);
+            wire_inspect::put_query(query, out);
+        }
+        MqttRequest::Evict {
+            client_id,
+            ticket,
+            ends_session,
+        } => {
+            out.put_slice(&[EVICT, u8::from(*ends_session)]);
             put_bytes(client_id, out);
             out.put_u64_le(*ticket);
         }
@@ -105,6 +112,18 @@ pub(in crate::shard) fn put_input(input: &MqttInput, out: &mut impl BufMut) {
             out.put_slice(&[DISCONNECT, u8::from(*publishes_will)]);
             put_bytes(record, out);
         }
+    }
+}
+
+fn put_connect(connect: &ConnectRequest, out: &mut impl BufMut) {
+    out.put_u8(CONNECT);
+    out.put_u64_le(connect.ticket);
+    out.put_u8(u8::from(connect.clean_start));
+    put_bytes(&connect.record, out);
+    out.put_u8(u8::from(connect.will.is_some()));
+    if let Some(will) = &connect.will {
+        out.put_u32_le(will.delay);
+        put_bytes(&will.message, out);
     }
 }
 
@@ -166,6 +185,12 @@ pub(in crate::shard) fn read_input(
                 size: reader.u64()?,
             },
             CANCEL_WILL => MqttRequest::CancelWill {
+                client_id: keep(bytes(reader)?),
+                ticket: reader.u64()?,
+            },
+            INSPECT => MqttRequest::Inspect(wire_inspect::read_query(reader)?),
+            EVICT => MqttRequest::Evict {
+                ends_session: flag(reader)?,
                 client_id: keep(bytes(reader)?),
                 ticket: reader.u64()?,
             },
@@ -236,6 +261,11 @@ pub(in crate::shard) fn put_reply(reply: &MqttReply, buffer: &mut SendBuffer) {
         MqttReply::Ended(EndReason::TakenOver) => out.put_u8(TAKEN_OVER),
         MqttReply::Ended(EndReason::Lost) => out.put_u8(LOST),
         MqttReply::Ended(EndReason::Full) => out.put_u8(FULL),
+        MqttReply::Ended(EndReason::Evicted) => out.put_u8(EVICTED),
+        MqttReply::Listing(listing) => {
+            out.put_u8(LISTING);
+            wire_inspect::put_listing(listing, out);
+        }
         MqttReply::Retained { messages, next } => {
             out.put_slice(&[RETAINED, u8::from(next.is_some())]);
             if let Some(next) = next {
@@ -251,8 +281,6 @@ pub(in crate::shard) fn put_reply(reply: &MqttReply, buffer: &mut SendBuffer) {
 }
 
 pub(in crate::shard) fn read_reply(reader: &mut Reader<'_>) -> Result<MqttReply, Malformed> {
-    // A page can wait for a slow subscriber, so it must not keep a link's buffer alive (rule 14).
-    let copied = |reader: &mut Reader<'_>| bytes(reader).map(Bytes::copy_from_slice);
     Ok(match reader.u8()? {
         TICKET => MqttReply::Ticket(reader.u64()?),
         CONNECTED => MqttReply::Connected(Connected {
@@ -273,6 +301,8 @@ pub(in crate::shard) fn read_reply(reader: &mut Reader<'_>) -> Result<MqttReply,
         TAKEN_OVER => MqttReply::Ended(EndReason::TakenOver),
         LOST => MqttReply::Ended(EndReason::Lost),
         FULL => MqttReply::Ended(EndReason::Full),
+        EVICTED => MqttReply::Ended(EndReason::Evicted),
+        LISTING => MqttReply::Listing(wire_inspect::read_listing(reader)?),
         RETAINED => MqttReply::Retained {
             next: flag(reader)?.then(|| copied(reader)).transpose()?,
             messages: list(reader, copied)?,
@@ -286,11 +316,16 @@ pub(in crate::shard) fn bytes<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], M
     reader.take(len)
 }
 
-fn optional_id(reader: &mut Reader<'_>) -> Result<Option<u64>, Malformed> {
+/// A page can wait for a slow subscriber, so it must not keep a link's buffer alive (rule 14).
+pub(super) fn copied(reader: &mut Reader<'_>) -> Result<Bytes, Malformed> {
+    bytes(reader).map(Bytes::copy_from_slice)
+}
+
+pub(super) fn optional_id(reader: &mut Reader<'_>) -> Result<Option<u64>, Malformed> {
     Ok(Some(reader.u64()?).filter(|id| *id != 0))
 }
 
-fn list<'a, T>(
+pub(super) fn list<'a, T>(
     reader: &mut Reader<'a>,
     read: impl Fn(&mut Reader<'a>) -> Result<T, Malformed>,
 ) -> Result<Vec<T>, Malformed> {

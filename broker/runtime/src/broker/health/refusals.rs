@@ -104,6 +104,6 @@ fn remedy(reason: Rejection) -> Option<&'static str> {
         }
         Rejection::Vhost => "Create the vhost, or give the user permissions in it.",
         Rejection::NotStored => "Look for a full or unavailable queue among the other problems.",
-        Rejection::Handshake | Rejection::Invalid => return None,
+        Rejection::Banned | Rejection::Handshake | Rejection::Invalid => return None,
     })
 }

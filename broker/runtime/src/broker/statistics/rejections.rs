@@ -83,7 +83,7 @@ impl RejectionLog {
     }
 }
 
-fn shown(name: &[u8]) -> String {
+pub(super) fn shown(name: &[u8]) -> String {
     printable(&String::from_utf8_lossy(
         &name[..name.len().min(NAME_BYTES_MAX)],
     ))
@@ -142,7 +142,10 @@ impl Broker {
 
     fn log_rejected(&self, rejected: &Rejected, vhost: &str, client: String) {
         counter(rejected.reason).increment(rejected.count);
-        lock(&self.statistics.rejections).add(rejected, vhost, client, events::now_millis());
+        // An operator wants a banned client to be refused, so that is no health finding.
+        if rejected.reason != Rejection::Banned {
+            lock(&self.statistics.rejections).add(rejected, vhost, client, events::now_millis());
+        }
     }
 
     pub(in crate::broker) fn recent_rejections(&self) -> Vec<RejectionSeries> {

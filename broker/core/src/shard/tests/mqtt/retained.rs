@@ -6,6 +6,7 @@ use super::*;
 use crate::discards::Discard;
 use crate::shard::command::{Target, WhenFull, encode_enqueue};
 use crate::shard::effect::DeathReason;
+use crate::shard::mqtt::Query;
 
 impl Stores {
     fn retain(&mut self, topic: &str, body: &str) -> Admission {
@@ -252,4 +253,28 @@ fn quota_check_considers_the_topic_and_the_size() {
         stores.request(RETAINED, 1, MqttRequest::CheckQuota { topic, size });
         assert_eq!(stores.reply(1), Some(MqttReply::Fits(fits)));
     }
+}
+
+#[test]
+fn only_an_empty_filter_lists_the_topics_with_a_dollar() {
+    let mut stores = Stores::new();
+    for topic in ["$sys/a", "a/1", "a/2", "b"] {
+        stores.retain(topic, "value");
+    }
+    let mut list = |filter: &'static str, after: &'static str| {
+        let query = Query::Retained {
+            filter: filter.into(),
+            after: after.into(),
+            limit: 2,
+        };
+        stores.request(RETAINED, 1, MqttRequest::Inspect(query));
+        let Some(MqttReply::Listing(page)) = stores.reply(1) else {
+            panic!("no listing");
+        };
+        let topics = Vec::from_iter(page.retained.into_iter().map(|it| it.topic));
+        format!("{topics:?} {:?} {}", page.next, page.total)
+    };
+    assert_eq!(list("", ""), r#"[b"$sys/a", b"a/1"] Some(b"a/1") 4"#);
+    assert_eq!(list("#", "a/1"), r#"[b"a/2", b"b"] None 4"#);
+    assert_eq!(list("+/a", ""), "[] None 4");
 }

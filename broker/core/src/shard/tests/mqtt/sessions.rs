@@ -4,9 +4,9 @@ use super::*;
 use crate::ids::{Holder, MessageId};
 use crate::shard::input::{Attach, Window};
 use crate::shard::mqtt::{
-    ConnectRequest, Connected, EndReason, INCOMING_MAX, LOST_MILLIS, OUTGOING_MAX, PacketStep,
-    RETAINED_MAX, RestoredWill, RetainedDelivery, SessionRecord, UNSENT_FILTERS_MAX,
-    UnsentRetained, Will, encode_publish,
+    ConnectRequest, Connected, EndReason, INCOMING_MAX, LOST_MILLIS, Listing, OUTGOING_MAX,
+    PacketStep, Query, RETAINED_MAX, RestoredWill, RetainedDelivery, SessionRecord, SessionSummary,
+    UNSENT_FILTERS_MAX, UnsentRetained, Will, encode_publish,
 };
 
 const DONE: Option<MqttReply> = Some(MqttReply::Done);
@@ -483,5 +483,96 @@ fn full_backlog_refuses_queries_and_new_connections_but_keeps_the_disconnect_of_
         assert_eq!(stores.client.shed(&input, &mut stores.rig.effects), is_shed);
         assert_eq!(stores.reply(connection) == LOST, is_shed);
         assert!(!stores.client.has_holders());
+    }
+}
+
+impl Stores {
+    /// The operator's requests come from this connection number.
+    const OPERATOR: u64 = 9;
+
+    fn list(&mut self, query: Query) -> Listing {
+        match self.ask(Self::OPERATOR, MqttRequest::Inspect(query)) {
+            Some(MqttReply::Listing(listing)) => listing,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn summary(&mut self) -> Option<SessionSummary> {
+        let query = Query::Clients(vec![Bytes::from_static(CLIENT)]);
+        self.list(query).sessions.pop()
+    }
+
+    fn evict(&mut self, ticket: u64, ends_session: bool) -> Option<MqttReply> {
+        let request = MqttRequest::Evict {
+            client_id: Bytes::from_static(CLIENT),
+            ticket,
+            ends_session,
+        };
+        self.ask(Self::OPERATOR, request)
+    }
+}
+
+#[test]
+fn evicted_client_keeps_its_session_and_publishes_its_will_once() {
+    let mut stores = Stores::with_session(Some(0));
+    let before = stores.summary().unwrap();
+    assert_eq!(before.connection, Some(owner(1).session));
+    for _ in 0..2 {
+        assert_eq!(stores.evict(before.ticket, false), DONE);
+    }
+    assert_eq!(stores.reply(1), Some(MqttReply::Ended(EndReason::Evicted)));
+    assert_eq!(stores.published(), ["will"]);
+    let after = stores.summary().unwrap();
+    assert_eq!((after.connection, after.queue), (None, Some(QUEUE)));
+}
+
+#[test]
+fn ending_a_session_publishes_its_delayed_will_and_leaves_nothing() {
+    let mut stores = Stores::with_session(Some(30));
+    stores.disconnect(1, true, None);
+    let ticket = stores.summary().unwrap().ticket;
+    for _ in 0..2 {
+        assert_eq!(stores.evict(ticket, true), DONE);
+    }
+    assert_eq!(stores.published(), ["will"]);
+    assert!(stores.summary().is_none() && stores.is_empty());
+}
+
+#[test]
+fn delayed_eviction_spares_a_later_connection() {
+    let mut stores = Stores::with_session(None);
+    let ticket = stores.summary().unwrap().ticket;
+    stores.connect(2, resume(None));
+    assert_eq!(stores.evict(ticket, true), TAKEN_OVER);
+    assert_eq!(stores.summary().unwrap().connection, Some(owner(2).session));
+}
+
+#[test]
+fn pages_of_sessions_have_each_matching_client_once() {
+    let mut stores = Stores::new();
+    let ids = Vec::from_iter((0..5000).map(|it| format!("pump-{it:04}")));
+    let records = ids.iter().map(|id| {
+        let record = SessionRecord {
+            client_id: id.as_bytes(),
+            expiry: 60,
+            queue: None,
+        };
+        record.encode()
+    });
+    stores.restore(SESSIONS, &Vec::from_iter(records));
+    for (pattern, matches, pages) in [("pump-12*", 100, 3), ("*4999", 1, 2), ("valve*", 0, 1)] {
+        let (mut next, mut listed, mut requests) = (Some(Bytes::new()), Vec::new(), 0);
+        while let Some(after) = next {
+            let (pattern, limit) = (pattern.into(), 40);
+            let page = stores.list(Query::Sessions {
+                pattern,
+                after,
+                limit,
+            });
+            listed.extend(page.sessions.into_iter().map(|it| it.client_id));
+            (next, requests) = (page.next, requests + 1);
+        }
+        assert!(listed.is_sorted_by(|a, b| a < b));
+        assert_eq!((listed.len(), requests), (matches, pages), "{pattern}");
     }
 }
