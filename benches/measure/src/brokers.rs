@@ -108,9 +108,11 @@ impl Broker {
         Ok(broker)
     }
 
-    /// The address of the listener `http` or `metrics` of a node of [`Self::warren_cluster`]. Nodes
-    /// are counted from 0.
+    /// The address of the listener `http` or `metrics` of a Warren node, counted from 0.
     pub(crate) fn address(&self, node: usize, listener: &str) -> Option<String> {
+        if let Ok(address) = launcher::address(&self.output, listener) {
+            return Some(address.to_owned());
+        }
         let mut words = self.output.split_whitespace();
         words.by_ref().filter(|word| *word == listener).nth(node)?;
         words.next().map(str::to_owned)

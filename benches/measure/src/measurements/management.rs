@@ -200,7 +200,7 @@ fn confirms_during_lists(binary: &Path, cluster: &Broker, rounds: usize) -> Resu
 }
 
 /// Runs the publishers, and returns their 99th percentile in milliseconds.
-fn confirm_p99(binary: &Path, cluster: &Broker) -> Result<f64> {
+pub(super) fn confirm_p99(binary: &Path, cluster: &Broker) -> Result<f64> {
     let call = Call::new(binary).args(TRAFFIC.split(' '));
     let summary = call.args(["--uri", &cluster.uri]).quiet().output()?;
     Ok(field(&serde_json::from_str(&summary)?, "/confirm_latency_us/p99")? / 1e3)

@@ -4,6 +4,7 @@ mod backups;
 mod bursts;
 mod capacity;
 mod connections;
+mod devices;
 mod empty;
 mod failover;
 mod logins;
@@ -35,6 +36,8 @@ pub(crate) enum Measurement {
     Cluster(workloads::Options),
     /// 18,000 idle connections on one node, and 100,000 on six, one of which loses all of its own
     Connections,
+    /// Lists of a million MQTT sessions and retained messages, and confirm latency during them
+    Devices(devices::Options),
     /// Startup time, memory and idle CPU time of an empty node, compared with RabbitMQ
     Empty,
     /// Delays for clients if a leader among three nodes is killed, paused or partitioned
@@ -81,6 +84,7 @@ impl Measurement {
                 workloads::on_three_nodes(options)?.run(&warren()?, rounds(5))
             }
             Self::Connections => connections::run(&warren()?, rounds(3)),
+            Self::Devices(options) => devices::run(&warren()?, rounds(5), options),
             Self::Empty => empty::run(&warren()?, rounds(5)),
             Self::Failover => failover::run(&warren()?, rounds(50)),
             Self::Logins => logins::run(&warren()?, rounds(5)),

@@ -380,7 +380,7 @@ fn measure(binary: &Path, broker: &Broker, load: &mut Load, product: Product) ->
     Ok(())
 }
 
-fn start_warren(binary: &Path, scheme: &str, port: u16) -> Result<Broker> {
+pub(super) fn start_warren(binary: &Path, scheme: &str, port: u16) -> Result<Broker> {
     let (protocol, key) = match scheme.strip_suffix("+ws") {
         Some(base) => (format!("web-{base}"), format!("web_{base}.tcp.listener")),
         None => (scheme.to_owned(), format!("{scheme}.listeners.tcp.default")),
