@@ -13,9 +13,7 @@ use warren_cluster::task::spawn_blocking;
 use warren_config::log_level;
 use warren_config::protocols::OptionalProtocol;
 use warren_runtime::audit::{Event, describe};
-use warren_runtime::background;
 use warren_runtime::broker::Broker;
-use warren_runtime::broker::statistics::ViewScope;
 use warren_runtime::control::{SET_LOG_LEVEL, SET_PROTOCOL, STOP};
 use warren_runtime::doctor;
 use warren_runtime::tasks::certificates;
@@ -80,7 +78,7 @@ impl Diagnostics for Service {
             )));
         }
         let (broker, setting) = (Arc::clone(&self.broker), (key.clone(), value.clone()));
-        let disabled = spawn_blocking(move || configure(&broker, &setting.0, &setting.1))
+        spawn_blocking(move || configure(&broker, &setting.0, &setting.1))
             .await
             .map_err(|error| Status::internal(error.to_string()))?
             .map_err(|it| Status::new(it.code(), format!("{key}: {}", it.message())))?;
@@ -88,9 +86,6 @@ impl Diagnostics for Service {
         let value = if is_signing_key { "***".into() } else { value };
         tracing::info!(key, ?value, %who, "setting changed until the next restart");
         describe(event().with("setting", key).with("value", value));
-        if let Some(protocol) = disabled {
-            close_clients(&self.broker, protocol).await?;
-        }
         Ok(Response::new(description(&self.broker)))
     }
 
@@ -139,8 +134,7 @@ impl Diagnostics for Service {
     }
 }
 
-/// Returns the protocol that the setting has disabled, if any.
-fn configure(broker: &Broker, key: &str, value: &str) -> Result<Option<OptionalProtocol>, Status> {
+fn configure(broker: &Broker, key: &str, value: &str) -> Result<(), Status> {
     let mut protocols = OptionalProtocol::ALL.into_iter();
     if let Some(protocol) = protocols.find(|it| key.strip_prefix(PROTOCOL) == Some(it.name())) {
         let is_enabled = value.parse();
@@ -148,11 +142,10 @@ fn configure(broker: &Broker, key: &str, value: &str) -> Result<Option<OptionalP
             is_enabled.map_err(|_| Status::invalid_argument("expected true or false"))?;
         let set = SET_PROTOCOL.get();
         let set = set.ok_or_else(|| Status::unavailable("the node is starting"))?;
-        set(protocol, is_enabled).map_err(|it| Status::failed_precondition(format!("{it:#}")))?;
-        return Ok((!is_enabled).then_some(protocol));
+        return set(protocol, is_enabled)
+            .map_err(|it| Status::failed_precondition(format!("{it:#}")));
     }
-    set_value(broker, key, value).map_err(Status::invalid_argument)?;
-    Ok(None)
+    set_value(broker, key, value).map_err(Status::invalid_argument)
 }
 
 fn set_value(broker: &Broker, key: &str, value: &str) -> Result<(), String> {
@@ -165,24 +158,6 @@ fn set_value(broker: &Broker, key: &str, value: &str) -> Result<(), String> {
         Some(set) => set(&log_level(value)?).map_err(|error| error.to_string()),
         None => broker.set_alarm_threshold(key, value),
     }
-}
-
-/// Closes this node's connections of a protocol.
-async fn close_clients(broker: &Arc<Broker>, protocol: OptionalProtocol) -> Result<(), Status> {
-    let view = broker.fresh_view(ViewScope::CONNECTIONS).await;
-    let node = broker.lane().node();
-    let finding = background::spawn(move || {
-        let all = view.connections().map(|(_, it)| it);
-        let own = all.filter(|it| it.id().node() == node);
-        let own =
-            own.filter(|it| OptionalProtocol::of_connection(it.protocol_name()) == Some(protocol));
-        Vec::from_iter(own.map(|it| it.id()))
-    });
-    let sessions = finding.await;
-    let sessions = sessions.map_err(|_| Status::unavailable("the node is shutting down"))?;
-    let reason = format!("{} was disabled on this node", protocol.name());
-    let closed = broker.close_connections(&sessions, &reason).await;
-    closed.map_err(Status::unavailable)
 }
 
 fn description(broker: &Broker) -> proto::NodeDescription {

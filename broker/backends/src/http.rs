@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -30,6 +30,8 @@ const TAG_BYTES_MAX: usize = 1024;
 /// The statuses with which services refuse a login. Others, such as 404, suggest a wrong URL.
 /// Any client can cause 413, 414 and 431 with long credentials, so they are no outage.
 const LOGIN_REFUSALS: [u16; 8] = [400, 401, 403, 413, 414, 422, 423, 431];
+/// The statuses with which services respond to a POST if they have only a route for GET.
+const METHOD_REFUSALS: [u16; 2] = [404, 405];
 /// The user, queue and routing key in the requests that test the URLs.
 const PROBE_NAME: &str = "warren-health-check";
 
@@ -48,6 +50,8 @@ pub(crate) struct Service {
     caches_refusals: bool,
     client: Client,
     cache: Cache<Verdict>,
+    /// Whether logins use GET. Unless the settings decide that, the service's responses do.
+    logs_in_with_get: OnceLock<bool>,
     /// The keys of the URLs that have allowed or denied a request since they last rejected one.
     verified: Mutex<BTreeSet<&'static str>>,
     /// The test request of each URL that has ever passed its test.
@@ -65,6 +69,10 @@ struct Permissions {
 impl Service {
     pub(crate) fn new(auth: &Auth, tls: TlsLoader) -> Result<Arc<Self>, String> {
         let config = auth.http.clone();
+        let logs_in_with_get = match config.uses_get {
+            true => config.allows_password_in_url,
+            false => Some(false),
+        };
         Ok(Arc::new(Self {
             provider: Provider::new("http".to_owned(), config.timeout, config.requests_max),
             caches_refusals: auth.caches_refusals,
@@ -76,6 +84,7 @@ impl Service {
             )
             .with_response_limit(RESPONSE_BYTES_MAX),
             cache: Cache::new(auth.cache_ttl, auth.cache_entries_max),
+            logs_in_with_get: logs_in_with_get.map(OnceLock::from).unwrap_or_default(),
             verified: Mutex::default(),
             passed_tests: Mutex::default(),
             config,
@@ -99,12 +108,10 @@ impl Service {
                 .with("vhost", vhost)
                 .with_some("client_id", client_id.as_deref());
         }
-        let uses_get = config.uses_get && (password.is_none() || config.allows_password_in_url);
         let verdict = self
             .ask(
                 ("user_path", config.user_url.as_deref().unwrap_or_default()),
                 &form,
-                uses_get,
                 attempt.priority,
             )
             .await?;
@@ -142,7 +149,6 @@ impl Service {
         self: &Arc<Self>,
         (key, url): (&'static str, &str),
         form: &Form,
-        uses_get: bool,
         priority: Priority,
     ) -> Result<Cached<Verdict>, Failure> {
         let digest = self.key(url, form);
@@ -151,7 +157,7 @@ impl Service {
         let form = form.clone();
         let sending = async move {
             // The inner box keeps a request small while it waits for its permit.
-            let verdict = Box::pin(service.send((key, &url), &form, uses_get)).await?;
+            let verdict = Box::pin(service.send((key, &url), &form)).await?;
             // One user's input can cause this, so a probe decides whether the URL still works.
             if let Verdict::Rejected(_) = verdict {
                 lock(&service.verified).remove(key);
@@ -169,7 +175,46 @@ impl Service {
         self.cache.fetch(digest, admission, is_kept).await
     }
 
-    async fn send(
+    /// Whether logins use GET only because the service accepts no POST.
+    pub(crate) fn needs_passwords_in_urls(&self) -> bool {
+        self.config.allows_password_in_url.is_none() && self.logs_in_with_get.get() == Some(&true)
+    }
+
+    /// A real password appears in a URL only after the service has refused POST, and has accepted
+    /// a test login with GET.
+    async fn send(&self, target: (&'static str, &str), form: &Form) -> Result<Verdict, String> {
+        if !form.has("password") {
+            return self.send_with(target, form, self.config.uses_get).await;
+        }
+        if let Some(uses_get) = self.logs_in_with_get.get() {
+            return self.send_with(target, form, *uses_get).await;
+        }
+        let verdict = self.send_with(target, form, false).await?;
+        let Verdict::Rejected(status) = verdict else {
+            _ = self.logs_in_with_get.set(false);
+            return Ok(verdict);
+        };
+        if !METHOD_REFUSALS.contains(&status.as_u16()) {
+            return Ok(verdict);
+        }
+        match self.send_with(target, &self.test_login(), true).await? {
+            Verdict::Rejected(it) if !LOGIN_REFUSALS.contains(&it.as_u16()) => Ok(verdict),
+            _ => {
+                let uses_get = *self.logs_in_with_get.get_or_init(|| true);
+                self.send_with(target, form, uses_get).await
+            }
+        }
+    }
+
+    /// The password is secret, because a service may create an account at its first login.
+    fn test_login(&self) -> Form {
+        let password = u128::from_le_bytes(self.cache.key(&[])).to_string();
+        Form::default()
+            .with("username", PROBE_NAME)
+            .with("password", password)
+    }
+
+    async fn send_with(
         &self,
         (key, url): (&'static str, &str),
         form: &Form,
@@ -228,12 +273,6 @@ impl Service {
     /// path, because many frameworks respond to it in the same way for all paths.
     async fn verify_urls(self: &Arc<Self>) -> Result<(), String> {
         let config = &self.config;
-        // The password is secret, because a service may create an account at its first login.
-        let password = u128::from_le_bytes(self.cache.key(&[])).to_string();
-        let login = Form::default()
-            .with("username", PROBE_NAME)
-            .with("password", password);
-        let uses_get = config.uses_get && config.allows_password_in_url;
         let user = Permissions {
             service: Arc::clone(self),
             user: PROBE_NAME.into(),
@@ -241,7 +280,7 @@ impl Service {
             address: IpAddr::from([127, 0, 0, 1]),
         };
         let mut checks =
-            vec![self.verify_url(("user_path", config.user_url.as_deref(), login), uses_get)];
+            vec![self.verify_url(("user_path", config.user_url.as_deref(), self.test_login()))];
         let (access, key) = (Access::Read, PROBE_NAME.as_bytes());
         let queue = Need::Resource(access, Resource::Queue(key));
         let topic = Need::Topic {
@@ -251,7 +290,7 @@ impl Service {
         };
         for need in [None, Some(queue), Some(topic)] {
             let question = Question::new(&"/".into(), need.map(OwnedNeed::from));
-            checks.push(self.verify_url(user.request(&question), config.uses_get));
+            checks.push(self.verify_url(user.request(&question)));
         }
         let results = join_all(checks).await;
         results.into_iter().collect()
@@ -260,7 +299,6 @@ impl Service {
     async fn verify_url(
         &self,
         (key, url, form): (&'static str, Option<&str>, Form),
-        uses_get: bool,
     ) -> Result<(), String> {
         let Some(url) = url.filter(|_| !lock(&self.verified).contains(key)) else {
             return Ok(());
@@ -268,10 +306,7 @@ impl Service {
         let advise = |cause: String| {
             format!("{cause}; the URL must respond with deny for the user '{PROBE_NAME}'")
         };
-        let verdict = self
-            .send((key, url), &form, uses_get)
-            .await
-            .map_err(advise)?;
+        let verdict = self.send((key, url), &form).await.map_err(advise)?;
         let Verdict::Rejected(status) = verdict else {
             lock(&self.passed_tests).insert(key, Arc::new(form));
             return Ok(());
@@ -294,7 +329,7 @@ impl Service {
             return Ok(());
         };
         let sending = async {
-            match self.send((key, url), &form, self.config.uses_get).await? {
+            match self.send((key, url), &form).await? {
                 Verdict::Rejected(status) => Err(rejected(key, status)),
                 Verdict::Allow(_) | Verdict::Deny => Ok(()),
             }
@@ -306,8 +341,8 @@ impl Service {
 fn rejected(key: &str, status: StatusCode) -> String {
     let remedy = match status {
         StatusCode::METHOD_NOT_ALLOWED => {
-            "; if it accepts only GET, set auth_http.http_method = get, and leave \
-             warren.auth_http.allow_password_in_url at true"
+            "; if it accepts only GET, set auth_http.http_method = get, and do not set \
+             warren.auth_http.allow_password_in_url to false"
         }
         _ => "",
     };
@@ -415,7 +450,7 @@ impl Authorizer for Permissions {
                 return Ok((denied, format!("auth_http.{key} is not set")));
             };
             let service = &self.service;
-            let asking = service.ask((key, url), &form, service.config.uses_get, Priority::Open);
+            let asking = service.ask((key, url), &form, Priority::Open);
             let verdict = asking.await.map_err(Failure::into_cause)?;
             let word = match verdict.value {
                 Verdict::Allow(_) => "allow",

@@ -283,6 +283,14 @@ impl Backends {
         self.providers().filter_map(|it| it.1.outage()).collect()
     }
 
+    /// The risks that the configuration alone does not show.
+    #[must_use]
+    pub fn risks(&self) -> Vec<String> {
+        let text = "auth_http: passwords are sent in URLs, because the service accepts no POST";
+        let exposed = self.http.iter().filter(|it| it.needs_passwords_in_urls());
+        exposed.map(|_| text.to_owned()).collect()
+    }
+
     fn providers(&self) -> impl Iterator<Item = (Backend, &Provider)> {
         let issuers = self.oauth2.iter().flat_map(OAuth2::providers);
         issuers

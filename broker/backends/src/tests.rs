@@ -237,6 +237,56 @@ async fn keys_rotate_with_one_download_and_outlast_an_outage() {
 }
 
 #[tokio::test]
+async fn password_appears_in_a_url_only_if_it_is_allowed_or_the_service_accepts_only_get() {
+    for (setting, post_status, get_status, expected) in [
+        (None, 200, 200, "POST"),
+        (None, 401, 200, "POST"),
+        (None, 405, 200, "POST GET GET+secret"),
+        (None, 404, 200, "POST GET GET+secret"),
+        (None, 404, 404, "POST GET"),
+        (Some("false"), 405, 200, "POST"),
+        (Some("true"), 200, 200, "GET+secret"),
+    ] {
+        let seen = Arc::new(Mutex::new(Vec::new()));
+        let shared = Arc::clone(&seen);
+        let server = mock::Server::start(None, move |request| {
+            let (method, uri) = (request.method().as_str(), request.uri().to_string());
+            let suffix = if uri.contains("secret") {
+                "+secret"
+            } else {
+                ""
+            };
+            lock(&shared).push(format!("{method}{suffix}"));
+            let status = if method == "GET" {
+                get_status
+            } else {
+                post_status
+            };
+            mock::response(status, "allow".to_owned())
+        });
+        let server = server.await.expect("listens");
+        let url = format!("http://{}/", server.address);
+        let mut settings = vec![
+            ("auth_backends", "http"),
+            ("auth_http.http_method", "get"),
+            ("auth_http.user_path", &url),
+        ];
+        settings.extend(setting.map(|it| ("warren.auth_http.allow_password_in_url", it)));
+        let backends = backends(&settings);
+        let is_admitted = log_in(&backends, "ann", "secret").await.is_ok();
+        assert_eq!(lock(&seen).join(" "), expected);
+        assert_eq!(
+            is_admitted,
+            post_status == 200 || expected.ends_with("secret")
+        );
+        assert_eq!(
+            backends.risks().len(),
+            usize::from(expected.ends_with(" GET+secret"))
+        );
+    }
+}
+
+#[tokio::test]
 async fn http_backend_admits_only_on_allow_and_can_keep_passwords_out_of_urls() {
     let seen = Arc::new(Mutex::new(Vec::new()));
     let shared = Arc::clone(&seen);
@@ -254,7 +304,6 @@ async fn http_backend_admits_only_on_allow_and_can_keep_passwords_out_of_urls() 
         ("auth_backends", "http"),
         ("auth_cache.cache_ttl", "1h"),
         ("auth_http.http_method", "get"),
-        ("warren.auth_http.allow_password_in_url", "false"),
         ("auth_http.user_path", &url),
         ("auth_http.vhost_path", &url),
     ]);

@@ -42,6 +42,8 @@ pub(crate) struct Acceptor {
     upgrader: Option<Upgrader>,
     options: Arc<SessionOptions>,
     kind: SessionKind,
+    /// `None` for AMQP, which cannot be disabled.
+    protocol: Option<OptionalProtocol>,
 }
 
 enum SessionKind {
@@ -68,6 +70,7 @@ impl Acceptor {
             upgrader: None,
             options: Arc::clone(broker.session_options()),
             kind: SessionKind::Amqp,
+            protocol: None,
         }
     }
 
@@ -104,6 +107,7 @@ impl Acceptor {
                 .then(|| Upgrader::new(config, &listener.websocket, subprotocols, framing)),
             options: Arc::new(options),
             kind,
+            protocol: Some(protocol),
         }
     }
 
@@ -263,6 +267,9 @@ impl Acceptor {
             tls: self.tls.is_some(),
         };
         let (mut client, mailbox) = self.broker.open_client(peer, protocol, &self.options);
+        if let Some(optional) = self.protocol {
+            self.broker.assign_protocol(&mailbox, optional);
+        }
         if let Some(local) = new.socket.tcp().and_then(|it| it.local_addr().ok()) {
             client.describe_socket(local, new.socket.describe_tls().map(tls_details));
         }

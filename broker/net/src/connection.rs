@@ -8,7 +8,7 @@
 //! - Work is submitted before the client can read a response that relies on it. The client's next
 //!   request may arrive on another connection, and therefore on another thread.
 //! - A failed write does not end the input, because a client may close its socket right after its
-//!   last publish.
+//!   last publish. Messages without a confirm that flow control holds until the end are counted.
 //! - Each iteration is bounded, and a busy connection then yields to other tasks.
 //! - A connection is counted until its socket is closed.
 //! - The statistics collector learns of a change before the client does. Heartbeats are reported
@@ -19,7 +19,7 @@ use std::io::IoSlice;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 
 use tokio::io::{AsyncRead as _, AsyncWrite as _, ReadBuf};
 use tokio::time::Sleep;
@@ -28,6 +28,7 @@ use warren_broker_core::client::{ClientSession, State};
 use warren_broker_core::dispatch::work::{Item, Work};
 use warren_broker_core::endpoint::Env;
 use warren_broker_core::endpoint::event::{Event, STOP_TEXT};
+use warren_broker_core::protocol::Protocol;
 use warren_cluster::{Receipt, warn_throttled};
 use warren_cluster_core::ids::Instant;
 
@@ -69,6 +70,10 @@ const FIRST_TRANSFERS: u64 = 16;
 /// The longest wait for the session to handle more input of a client that has disconnected. It
 /// delays the will and the requeue of unacknowledged messages.
 const LAST_INPUT_MILLIS: u64 = 5_000;
+/// The same wait if no other client depends on the end of the connection.
+const UNAWAITED_INPUT_MILLIS: u64 = 60_000;
+/// The most input that is read only to count its messages. Linux buffers up to 6 MiB by default.
+const LOST_INPUT_BYTES_MAX: usize = 8 << 20;
 
 /// One client's connection, from accept to close.
 pub struct Connection<S = AmqpSession> {
@@ -282,8 +287,9 @@ impl<S: ClientSession> Connection<S> {
 
     fn feed(&mut self, bytes: &[u8]) {
         self.mark_traffic(bytes == self.session.heartbeats().0);
-        let used =
-            self.with_env(|session, now, env, work| session.handle_bytes(now, env, bytes, work));
+        let (used, now) = self
+            .with_env(|session, now, env, work| (session.handle_bytes(now, env, bytes, work), now));
+        self.mailbox.note_input(now);
         self.leftover.clear();
         self.leftover.extend_from_slice(&bytes[used..]);
         if self.leftover.is_empty() && self.leftover.capacity() > 1024 {
@@ -306,7 +312,11 @@ impl<S: ClientSession> Connection<S> {
                 .check_login(self.session.id(), *login, from, is_open);
         }
         if self.permit.is_some() && self.session.is_admitted() {
-            self.permit = None;
+            self.handle_admission();
+        }
+        if let Some(traced) = self.session.take_traced() {
+            let (from, _) = self.session.source();
+            self.broker.record_trace(traced, from.address);
         }
         if !self.work.items.is_empty() {
             self.mark_changed();
@@ -328,6 +338,16 @@ impl<S: ClientSession> Connection<S> {
                     self.read_window.record_publishes(receipt);
                 }
             }
+        }
+    }
+
+    #[cold]
+    fn handle_admission(&mut self) {
+        self.permit = None;
+        if self.session.source().0.protocol == Protocol::Mqtt
+            && let Some(client_id) = self.session.info().client_id
+        {
+            self.mailbox.set_mqtt_client(&client_id);
         }
     }
 
@@ -409,7 +429,16 @@ impl<S: ClientSession> Connection<S> {
 
     #[cold]
     fn extend_input_deadline(&mut self) {
-        self.input_deadline = Some(self.broker.now().plus_millis(LAST_INPUT_MILLIS));
+        let millis = match self.is_end_awaited() {
+            true => LAST_INPUT_MILLIS,
+            false => UNAWAITED_INPUT_MILLIS,
+        };
+        self.input_deadline = Some(self.broker.now().plus_millis(millis));
+    }
+
+    fn is_end_awaited(&mut self) -> bool {
+        !self.session.is_admitted()
+            || self.with_env(|session, _, env, _| session.is_end_awaited(env))
     }
 
     /// Ends the connection if a disconnected client's input waits for too long. An alarm has no
@@ -417,13 +446,24 @@ impl<S: ClientSession> Connection<S> {
     #[cold]
     fn end_if_input_is_stuck(&mut self, deadline: Instant) {
         let is_blocked = self.session.is_alarmed() && self.session.info().state == State::Blocked;
-        if self.end.is_some() || !is_blocked && self.broker.now() < deadline {
-            return;
+        if self.end.is_none()
+            && (self.broker.now() >= deadline || is_blocked && self.is_end_awaited())
+        {
+            self.end = Some(End::Lost);
         }
-        self.end = Some(End::Lost);
+    }
+
+    /// Counts the messages that flow control has held until the end, including those in the socket.
+    #[cold]
+    fn discard_input(&mut self) {
+        let mut input = std::mem::take(&mut self.leftover);
+        if let Some(stream) = &mut self.stream {
+            read_arrived(stream, &mut input);
+        }
+        self.session.discard_input(&input);
         if self.stalled || self.session.holds_input() {
             let (from, _) = self.session.source();
-            warn_throttled!("client disconnected while flow control held its input, which is lost",
+            warn_throttled!("connection ended while flow control held its input, which is lost",
                 peer = %from.address);
         }
     }
@@ -478,6 +518,9 @@ impl<S: ClientSession> Connection<S> {
     /// Ends all output, and releases the session's resources, such as its unacknowledged messages.
     fn release(&mut self) {
         self.log_end();
+        if self.stalled || self.input_deadline.is_some() && self.end == Some(End::Lost) {
+            self.discard_input();
+        }
         let stream = self.stream.take();
         // A client that shuts TLS down gracefully waits for the server's `close_notify`.
         let owes_close_notify = match &stream {
@@ -646,6 +689,28 @@ impl<S: ClientSession + Unpin> Future for Connection<S> {
         }
         yield_turn(cx)
     }
+}
+
+/// Appends the input that has already arrived, up to [`LOST_INPUT_BYTES_MAX`].
+fn read_arrived(stream: &mut Socket, input: &mut Vec<u8>) {
+    let reading = std::future::poll_fn(|cx| {
+        scratch::with(|buffer| {
+            buffer.resize(buffer.len().max(READ_BYTES), 0);
+            while input.len() < LOST_INPUT_BYTES_MAX {
+                let mut piece = ReadBuf::new(buffer);
+                match Pin::new(&mut *stream).poll_read(cx, &mut piece) {
+                    Poll::Ready(Ok(())) if !piece.filled().is_empty() => {
+                        input.extend_from_slice(piece.filled());
+                    }
+                    _ => break,
+                }
+            }
+        });
+        Poll::Ready(())
+    });
+    // The task's budget would end the reads early.
+    let reading = std::pin::pin!(tokio::task::unconstrained(reading));
+    _ = reading.poll(&mut Context::from_waker(Waker::noop()));
 }
 
 /// Yields until all ready tasks have run and the runtime has polled for I/O events. A task that

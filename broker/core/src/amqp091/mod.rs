@@ -108,6 +108,10 @@ impl Handler for Session {
         self.read_frame_ahead(input, cx)
     }
 
+    fn count_unconfirmed(&mut self, input: &[u8]) -> u64 {
+        self.unconfirmed_messages(input)
+    }
+
     fn logged_in(&mut self, result: Result<(), LoginError>, cx: &mut StepContext<'_, '_>) {
         self.answer_login(result, cx);
     }

@@ -81,6 +81,7 @@ impl ClientSession for AmqpSession {
         fn trust(identity: Identity);
         fn note_paused_read(now: Instant);
         fn defers_end_of_input() -> bool;
+        fn discard_input(input: &[u8]);
         fn take_login() -> Option<Box<LoginRequest>>;
         fn take_reply_consumers() -> Option<Vec<(u16, u64)>>;
         fn take_counters() -> SessionCounters;
@@ -96,6 +97,7 @@ impl ClientSession for AmqpSession {
         fn has_timed_work() -> bool;
         fn wants_read() -> bool;
         fn holds_input() -> bool;
+        fn is_end_awaited(env: &Env<'_>) -> bool;
         fn last_published_queue() -> QueueId;
         fn delivery_window() -> Window;
         fn is_alarmed() -> bool;

@@ -28,7 +28,7 @@ const UNLIMITED_BYTES: u64 = 1 << 30;
 
 pub(super) struct Sender {
     pub(super) origin: Origin,
-    size_max: Option<u64>,
+    pub(super) size_max: Option<u64>,
     wants_drain: bool,
 }
 

@@ -18,6 +18,8 @@ use crate::protocol::LOGIN_BYTES_MAX;
 const CAPABILITIES: Symbols<'_> = Symbols::of(&["LINK_PAIR_V1_0", "ANONYMOUS-RELAY"]);
 /// Caps `frame_max`, because the memory budget does not cover an incomplete frame.
 const FRAME_BYTES_MAX: u32 = 128 * 1024;
+/// A client may be silent for this many times `heartbeat`. RabbitMQ tolerates two to three.
+pub(super) const SILENT_PERIODS: u64 = 3;
 /// The shortest interval between the server's heartbeats.
 const HEARTBEAT_MILLIS_MIN: u64 = 50;
 
@@ -197,14 +199,14 @@ impl Amqp10Session {
 
     pub(super) fn write_open(&mut self, cx: &StepContext<'_, '_>) {
         let options = Arc::clone(&self.client.options);
-        let silence_max = u32::from(options.heartbeat) * 1000;
+        let period = u32::from(options.heartbeat) * 1000;
         let interval = match self.handshake.take().map_or(0, |it| it.idle_timeout) {
             0 => 0,
             timeout => u64::from(timeout / 2).max(HEARTBEAT_MILLIS_MIN),
         };
         self.client
             .heartbeat
-            .start(interval, silence_max.into(), cx.now);
+            .start(interval, u64::from(period) * SILENT_PERIODS, cx.now);
         let properties = Writer::collect(|writer| {
             writer.map(|map| {
                 map.symbol("node").string(&*options.node_name);
@@ -219,8 +221,8 @@ impl Amqp10Session {
             container_id: &options.cluster_name,
             max_frame_size: Some(self.frame_max()),
             channel_max: Some(self.channel_max()),
-            // The specification recommends announcing half of the real limit.
-            idle_time_out: Some(silence_max / 2),
+            // RabbitMQ announces the same value.
+            idle_time_out: Some(period / 2),
             offered_capabilities: CAPABILITIES,
             properties: Map::parse(&properties),
             ..Open::default()

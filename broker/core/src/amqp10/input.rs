@@ -78,6 +78,19 @@ impl Amqp10Session {
         Ahead::Handled(size)
     }
 
+    /// Counts the last transfers of settled messages.
+    pub(super) fn unconfirmed_messages(&self, mut input: &[u8]) -> u64 {
+        let mut count = 0;
+        while let Ok(Some((frame, size))) = frame::parse(input, self.frame_max()) {
+            if let Ok((descriptor::TRANSFER, fields, _)) = Fields::parse(frame.body) {
+                let transfer = Transfer::from_fields(fields);
+                count += u64::from(transfer.is_ok_and(|it| it.settled && !it.more));
+            }
+            input = &input[size..];
+        }
+        count
+    }
+
     #[inline]
     fn handle_frame(&mut self, input: &[u8], cx: &mut StepContext<'_, '_>) -> Result<usize, Stop> {
         let Some((frame, size)) = frame::parse(input, self.frame_max())? else {

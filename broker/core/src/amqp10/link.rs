@@ -106,8 +106,10 @@ impl Link {
         }
     }
 
-    pub(super) fn info(&self, is_window_closed: bool) -> ChannelInfo {
+    pub(super) fn info(&self, connection: &Amqp10Session) -> ChannelInfo {
         let state = &self.state;
+        let session = connection.sessions.get(state.session);
+        let flow = session.map(Session::flow).unwrap_or_default();
         let link = LinkInfo {
             session: state.session,
             handle: state.handle,
@@ -116,7 +118,16 @@ impl Link {
             is_incoming: matches!(self.kind, Kind::Receiving(_)),
             delivery_count: state.delivery_count,
             credit: state.credit,
-            is_window_closed,
+            is_window_closed: session.is_some_and(|it| it.remote_window == 0),
+            message_size_max: match &self.kind {
+                Kind::Receiving(it) => Some(it.size_max(&connection.client) as u64),
+                Kind::Sending(it) => it.size_max,
+            },
+            handle_max: connection.handle_max(),
+            next_incoming_id: flow.next_incoming_id.unwrap_or(0),
+            incoming_window: flow.incoming_window,
+            next_outgoing_id: flow.next_outgoing_id,
+            remote_incoming_window: session.map_or(0, |it| it.remote_window),
         };
         ChannelInfo {
             link: Some(Box::new(link)),

@@ -151,14 +151,9 @@ impl Handler for Amqp10Session {
 
     fn describe(&self, info: &mut SessionInfo) {
         (info.frame_max, info.channel_max) = (self.client.wire.frame_max, self.channel_max());
-        info.heartbeat = self.client.heartbeat.silence_max_ms() / 1000;
+        info.heartbeat = self.client.heartbeat.silence_max_ms() / 1000 / handshake::SILENT_PERIODS;
         info.failure = self.failure.as_deref().map(str::to_owned);
-        let closed = self.sessions.iter().filter(|it| it.remote_window == 0);
-        let closed = Vec::from_iter(closed.map(|it| it.channel));
-        let links = self.links.iter();
-        info.channels = links
-            .map(|it| it.info(closed.contains(&it.state.session)))
-            .collect();
+        info.channels = self.links.iter().map(|it| it.info(self)).collect();
         let endpoint = &self.client.endpoint;
         if info.state == State::Blocking && self.sessions.iter().any(|it| it.publishers > 0) {
             info.state = State::Blocked;
@@ -177,6 +172,10 @@ impl Handler for Amqp10Session {
 
     fn read_ahead(&mut self, input: &[u8], cx: &mut StepContext<'_, '_>) -> Ahead {
         self.read_frame_ahead(input, cx)
+    }
+
+    fn count_unconfirmed(&mut self, input: &[u8]) -> u64 {
+        self.unconfirmed_messages(input)
     }
 
     fn logged_in(&mut self, result: Result<(), LoginError>, cx: &mut StepContext<'_, '_>) {

@@ -131,6 +131,10 @@ impl Sessions {
         })
     }
 
+    pub(super) fn get(&self, channel: u16) -> Option<&Session> {
+        self.0.get(usize::from(channel))?.as_deref()
+    }
+
     pub(super) fn iter(&self) -> impl Iterator<Item = &Session> {
         self.0.iter().filter_map(Option::as_deref)
     }

@@ -4,7 +4,7 @@ use warren_cluster_core::batch::Outcome;
 use warren_cluster_core::ids::Instant;
 use warren_protocol::ReplyCode;
 
-use super::{Ahead, Client, EntryError, Lifecycle as _, Outgoing, OwnedNeed, SessionInfo};
+use super::{Ahead, Client, EntryError, Lifecycle as _, Outgoing, OwnedNeed, SessionInfo, Traced};
 use crate::auth::LoginError;
 use crate::auth::external::EXPIRED_TEXT;
 use crate::dispatch::publish::ConfirmRun;
@@ -65,6 +65,10 @@ pub(crate) trait Handler: Send + Sized + 'static {
     /// Handles the first packet of the input, if it may overtake the publishes that wait. While
     /// nothing is deferred, the input can begin with the rest of a partly consumed packet.
     fn read_ahead(&mut self, input: &[u8], cx: &mut StepContext<'_, '_>) -> Ahead;
+
+    /// The number of messages without a confirm in input that will never be handled. The input
+    /// begins as that of [`Handler::read_ahead`] does.
+    fn count_unconfirmed(&mut self, input: &[u8]) -> u64;
 
     /// Takes the result of `log_in`.
     fn logged_in(&mut self, result: Result<(), LoginError>, cx: &mut StepContext<'_, '_>);
@@ -138,6 +142,11 @@ pub(crate) trait Handler: Send + Sized + 'static {
         false
     }
 
+    /// Whether the loss of the connection publishes a message.
+    fn has_will(&self) -> bool {
+        false
+    }
+
     /// Retries input that the protocol has buffered, because a pause may have ended.
     fn resume(&mut self, _cx: &mut StepContext<'_, '_>) {}
 
@@ -178,6 +187,14 @@ pub(crate) trait Handler: Send + Sized + 'static {
 
     /// Repeats the protocol's own checks, because the user's permissions in the vhost have changed.
     fn permissions_changed(&mut self, _cx: &mut StepContext<'_, '_>) {}
+
+    /// Applies the vhost's bans and traces again, because they have changed.
+    fn rules_changed(&mut self, _cx: &mut StepContext<'_, '_>) {}
+
+    /// Takes the packets since the last call, if the client is traced.
+    fn traced(&mut self) -> Option<Traced> {
+        None
+    }
 
     /// Clears the reason for blocking, if no cause remains.
     fn unblock(&mut self) {

@@ -56,6 +56,16 @@ pub struct SessionInfo {
     /// The error for which the server has closed the connection, except in AMQP 0-9-1. Clients
     /// often show only that the connection was lost.
     pub failure: Option<String>,
+    pub suspension: Option<Box<Suspension>>,
+}
+
+/// The subscriptions of an MQTT client that its user may not read.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Suspension {
+    /// The filter of one of these subscriptions.
+    pub filter: Box<str>,
+    /// The client's permitted subscriptions wait too, or it has none.
+    pub stops_all: bool,
 }
 
 impl SessionInfo {
@@ -88,6 +98,7 @@ impl SessionInfo {
             channels: Vec::new(),
             client_id: None,
             failure: None,
+            suspension: None,
         }
     }
 }
@@ -124,6 +135,14 @@ pub struct LinkInfo {
     pub credit: u32,
     /// The client accepts no further transfers on the link's session.
     pub is_window_closed: bool,
+    /// The limit of the link's receiver, in bytes.
+    pub message_size_max: Option<u64>,
+    /// This and the following fields describe the link's session, under the specification's names.
+    pub handle_max: u32,
+    pub next_incoming_id: u32,
+    pub incoming_window: u32,
+    pub next_outgoing_id: u32,
+    pub remote_incoming_window: u32,
 }
 
 pub(super) fn snapshot(session: &impl Handler) -> SessionInfo {

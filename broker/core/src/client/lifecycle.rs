@@ -149,6 +149,8 @@ pub(crate) trait Lifecycle: Handler {
         if std::mem::replace(&mut self.client_mut().is_released, true) {
             return;
         }
+        let is_within = self.partial_message().is_some() && !self.client().has_deferred();
+        self.client_mut().has_lost_framing = is_within;
         self.client_mut().end_attempt();
         self.release(cx);
         let client = self.client_mut();

@@ -33,6 +33,7 @@ mod stream_arguments;
 pub(crate) mod stream_filters;
 mod subscribe;
 mod timers;
+mod traced;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -57,7 +58,7 @@ pub(crate) use self::channel::Channel;
 pub use self::channel_limit::ChannelLimit;
 pub(crate) use self::deliveries::{Encoder, Outgoing};
 pub(crate) use self::handler::{Cause, Handler};
-pub use self::info::{ChannelInfo, LinkInfo, SessionInfo, State};
+pub use self::info::{ChannelInfo, LinkInfo, SessionInfo, State, Suspension};
 pub(crate) use self::lifecycle::{Lifecycle, Phase};
 pub use self::lifecycle_events::TlsDetails;
 pub(crate) use self::login::{Details, EntryError, EntryRefusal, Proof};
@@ -68,6 +69,7 @@ pub use self::outbox::{BY_REFERENCE_BYTES, Outbox};
 pub(crate) use self::read_ahead::{Ahead, Behind, Deferred, publish_overtaken};
 pub use self::steps::ClientSession;
 pub(crate) use self::subscribe::Subscribe;
+pub use self::traced::{Direction, Traced, TracedPacket};
 pub(crate) use crate::auth::need::{Need, OwnedNeed};
 pub(crate) use crate::endpoint::consumer::deliver::Admission;
 
@@ -103,6 +105,8 @@ pub struct Client<P = ()> {
     /// Whether the connection counts towards a limit, and is therefore reported to the other nodes.
     is_counted: bool,
     is_released: bool,
+    /// The release has freed a partial message, so the unconsumed input begins within a packet.
+    has_lost_framing: bool,
     next_incarnation: u32,
 }
 
@@ -141,6 +145,7 @@ impl Client {
             active: now,
             is_counted: false,
             is_released: false,
+            has_lost_framing: false,
             next_incarnation: 0,
         }
     }
@@ -169,6 +174,7 @@ impl Client {
             active: self.active,
             is_counted: self.is_counted,
             is_released: self.is_released,
+            has_lost_framing: self.has_lost_framing,
             next_incarnation: self.next_incarnation,
         }
     }

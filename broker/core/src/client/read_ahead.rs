@@ -208,12 +208,17 @@ impl<P> Client<P> {
 
     pub(super) fn discard_deferred(&mut self) {
         if let Some(state) = self.read_ahead.take_if(|it| !it.is_placeholder) {
-            let reason = match self.protocol {
-                Protocol::Mqtt => Discard::AtMostOnce,
-                _ => Discard::PublishFailed,
-            };
-            self.endpoint.counters().discards[reason] += state.unconfirmed.len() as u64;
+            self.count_unhandled(state.unconfirmed.len() as u64);
         }
+    }
+
+    /// Counts messages without a confirm that still waited when their connection ended.
+    pub(super) fn count_unhandled(&mut self, messages: u64) {
+        let reason = match self.protocol {
+            Protocol::Mqtt => Discard::AtMostOnce,
+            _ => Discard::PublishFailed,
+        };
+        self.endpoint.counters().discards[reason] += messages;
     }
 
     #[inline]

@@ -7,7 +7,8 @@ use warren_cluster_core::ids::Instant;
 
 use super::lifecycle::poll_drain;
 use super::{
-    Handler, Lifecycle as _, Outbox, Phase, SessionInfo, events, gates, info, read_ahead, timers,
+    Handler, Lifecycle as _, Outbox, Phase, SessionInfo, Traced, events, gates, info, read_ahead,
+    timers,
 };
 use crate::auth::identity::Identity;
 use crate::auth::{LoginRequest, LoginSource};
@@ -71,12 +72,26 @@ pub trait ClientSession: Any + Send {
     /// closed its socket, the driver keeps the connection for a limited time.
     fn holds_input(&self) -> bool;
 
+    /// Whether other clients may be waiting for the end of this connection, because it has a
+    /// consumer, a delivery, an exclusive queue or a will, or because it counts towards a limit.
+    fn is_end_awaited(&self, env: &Env<'_>) -> bool;
+
+    /// Counts the messages without a confirm as discarded. `input` is all unconsumed input, which
+    /// flow control has held. [`Self::handle_disconnect`] must follow.
+    fn discard_input(&mut self, input: &[u8]);
+
     /// Takes a login that the driver must verify. The driver replies with [`Event::LoggedIn`].
     fn take_login(&mut self) -> Option<Box<LoginRequest>>;
 
     /// The channel and nonce of every reply consumer, if they have changed since the last call. The
     /// driver updates its [`crate::endpoint::ReplyDirectory`] from them.
     fn take_reply_consumers(&mut self) -> Option<Vec<(u16, u64)>>;
+
+    /// Takes the packets since the last call, if the client is traced. The driver must call this
+    /// between each step and the next write.
+    fn take_traced(&mut self) -> Option<Traced> {
+        None
+    }
 
     /// Takes everything that was counted since the last call.
     fn take_counters(&mut self) -> SessionCounters;
@@ -223,6 +238,22 @@ impl<H: Handler> ClientSession for H {
         self.client().buffered.held_bytes > 0 && self.is_busy()
     }
 
+    fn is_end_awaited(&self, env: &Env<'_>) -> bool {
+        let client = self.client();
+        let mut owned = env.topology.queues_owned_by(client.endpoint.id);
+        client.is_counted
+            || self.has_will()
+            || client.endpoint.holders.iter().next().is_some()
+            || owned.next().is_some()
+    }
+
+    fn discard_input(&mut self, input: &[u8]) {
+        if self.is_admitted() && !self.client().has_lost_framing {
+            let count = self.count_unconfirmed(input);
+            self.client_mut().count_unhandled(count);
+        }
+    }
+
     fn take_login(&mut self) -> Option<Box<LoginRequest>> {
         let client = self.client_mut();
         match client.pending_login() {
@@ -239,6 +270,11 @@ impl<H: Handler> ClientSession for H {
 
     fn take_reply_consumers(&mut self) -> Option<Vec<(u16, u64)>> {
         self.changed_reply_consumers()
+    }
+
+    #[inline]
+    fn take_traced(&mut self) -> Option<Traced> {
+        self.traced()
     }
 
     fn take_counters(&mut self) -> SessionCounters {

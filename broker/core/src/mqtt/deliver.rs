@@ -386,11 +386,7 @@ impl Deliverer<'_> {
         let Source::Session(delivered) = source else {
             return Ok(grant);
         };
-        if let Some(suspended) = self
-            .suspended
-            .as_mut()
-            .filter(|it| it.withheld < WITHHELD_MAX)
-        {
+        if let Some(suspended) = &mut self.suspended {
             let own = Names {
                 topic: &self.buffers.topic,
                 key: stored.parts.routing_key,
@@ -403,6 +399,9 @@ impl Deliverer<'_> {
                     .for_each_match(names, |_| *is_withheld = true);
             }
             if self.plan.is_withheld {
+                if suspended.withheld >= WITHHELD_MAX {
+                    return Err(Admission::Hold);
+                }
                 suspended.withheld += 1;
                 return Err(Admission::Write);
             }

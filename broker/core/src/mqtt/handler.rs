@@ -15,7 +15,7 @@ use super::{CHANNEL, MqttSession};
 use crate::auth::LoginError;
 use crate::client::{
     Ahead, Cause, Client, EntryError, Handler, Lifecycle as _, Outgoing, OwnedNeed, SessionInfo,
-    publish_overtaken,
+    Traced, publish_overtaken,
 };
 use crate::dispatch::publish::ConfirmRun;
 use crate::endpoint::channel_of;
@@ -74,6 +74,7 @@ impl Handler for MqttSession {
             .with("clean_sess", !self.terms.is_persistent)
             .with("exchange", self.options.exchange.as_str())
             .with("will_msg", &*will);
+        info.suspension = self.describe_suspension();
         info.protocol_details = details.to_bytes().into();
         info.failure = self
             .failure
@@ -89,6 +90,10 @@ impl Handler for MqttSession {
 
     fn read_ahead(&mut self, input: &[u8], cx: &mut StepContext<'_, '_>) -> Ahead {
         self.read_packet_ahead(input, cx)
+    }
+
+    fn count_unconfirmed(&mut self, input: &[u8]) -> u64 {
+        self.unconfirmed_messages(input)
     }
 
     fn logged_in(&mut self, result: Result<(), LoginError>, cx: &mut StepContext<'_, '_>) {
@@ -256,6 +261,10 @@ impl Handler for MqttSession {
         self.unconfirmed.holds_publishes()
     }
 
+    fn has_will(&self) -> bool {
+        self.will_key().is_some()
+    }
+
     fn is_busy(&self) -> bool {
         self.client.endpoint.publisher.newest().is_some()
     }
@@ -304,6 +313,19 @@ impl Handler for MqttSession {
             .recheck_will(cx)
             .and_then(|()| self.recheck_subscriptions(cx));
         self.close_on_error(result, cx);
+    }
+
+    fn rules_changed(&mut self, cx: &mut StepContext<'_, '_>) {
+        if let Err(failure) = self.recheck_rules(cx) {
+            publish_overtaken(self, cx);
+            self.close(&failure, cx);
+        }
+    }
+
+    #[inline]
+    fn traced(&mut self) -> Option<Traced> {
+        self.tap.as_ref()?;
+        self.take_tapped()
     }
 
     fn trim(&mut self) {

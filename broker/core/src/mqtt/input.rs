@@ -8,7 +8,7 @@ use warren_protocol::mqtt::{self, Header, Kind, Packet};
 
 use super::failure::Failure;
 use super::{CHANNEL, MqttSession};
-use crate::client::{Ahead, Deferred, Lifecycle as _};
+use crate::client::{Ahead, Deferred, Direction, Lifecycle as _};
 use crate::endpoint::context::StepContext;
 use crate::endpoint::rejections::Rejection;
 
@@ -96,6 +96,26 @@ impl MqttSession {
         handled
     }
 
+    /// Counts the PUBLISH packets at QoS 0.
+    pub(super) fn unconfirmed_messages(&self, mut input: &[u8]) -> u64 {
+        let mut partial = self
+            .partial
+            .as_ref()
+            .filter(|_| !self.client.has_deferred());
+        let next = || {
+            let (header, collected) = match partial.take() {
+                Some(it) => (it.header, &it.bytes[..]),
+                None => (Header::parse(input, usize::MAX).ok()??, &[][..]),
+            };
+            let flags = collected.first().or_else(|| input.first())?;
+            input = input.get(header.size - collected.len()..)?;
+            Some(u64::from(
+                header.kind == Kind::Publish && flags & QOS_BITS == 0,
+            ))
+        };
+        std::iter::from_fn(next).sum()
+    }
+
     #[inline]
     fn read_packet(
         &mut self,
@@ -161,7 +181,40 @@ impl MqttSession {
         input: &[u8],
         cx: &mut StepContext<'_, '_>,
     ) -> Result<Handled, Failure> {
-        match &header.decode(input, self.terms.version)? {
+        let packet = &header.decode(input, self.terms.version)?;
+        if self.tap.is_some() || header.kind == Kind::Connect {
+            return self.dispatch_and_trace(packet, header.size, cx);
+        }
+        self.dispatch(packet, cx)
+    }
+
+    /// The packet is recorded afterwards, because CONNECT names the trace.
+    #[inline(never)]
+    fn dispatch_and_trace(
+        &mut self,
+        packet: &Packet<'_>,
+        size: usize,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<Handled, Failure> {
+        if let Some(tap) = &mut self.tap {
+            tap.record_output(&self.client.outbox, self.terms.version);
+        }
+        let result = self.dispatch(packet, cx);
+        if let Some(tap) = &mut self.tap
+            && !matches!(result, Ok(Handled::Later))
+        {
+            tap.record(Direction::Received, packet, size);
+        }
+        result
+    }
+
+    #[inline]
+    fn dispatch(
+        &mut self,
+        packet: &Packet<'_>,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<Handled, Failure> {
+        match packet {
             Packet::Publish(publish) => return self.handle_publish(publish, cx),
             Packet::Subscribe(subscribe) => return self.handle_subscribe(subscribe, cx),
             Packet::Unsubscribe(unsubscribe) => return self.handle_unsubscribe(unsubscribe, cx),

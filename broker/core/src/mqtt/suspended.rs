@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - a permission never removes a subscription, and its messages are never sent without one;
-//! - those messages stay unacknowledged up to a limit, so the queue keeps them;
+//! - those messages stay unacknowledged, so the queue keeps them. At a limit, all deliveries pause;
 //! - they are sent in order once the permission returns, if necessary by a new connection.
 
 use warren_cluster_core::ids::Instant;
@@ -11,10 +11,11 @@ use super::MqttSession;
 use super::failure::Failure;
 use super::subscribe::TO_RECEIVE;
 use super::subscriptions::{Subscription, SubscriptionTable, is_shared};
+use crate::client::Suspension;
 use crate::endpoint::context::StepContext;
 
 /// The maximum number of messages that a connection passes over in order to reach those of its
-/// other subscriptions. Further ones are dropped and counted.
+/// other subscriptions. It then pauses, so that the queue's length limit applies.
 pub(super) const WITHHELD_MAX: u32 = 4096;
 /// A remote backend cannot announce a new permission, so it is asked again after this time.
 const RECHECK_MILLIS: u64 = 30_000;
@@ -41,6 +42,14 @@ impl MqttSession {
         self.suspended
             .as_ref()
             .map_or(&[], |it| it.subscriptions.all())
+    }
+
+    pub(super) fn describe_suspension(&self) -> Option<Box<Suspension>> {
+        let suspended = self.suspended.as_ref()?;
+        Some(Box::new(Suspension {
+            filter: suspended.subscriptions.all().first()?.filter.clone(),
+            stops_all: suspended.withheld >= WITHHELD_MAX || self.subscriptions.all().is_empty(),
+        }))
     }
 
     /// The subscription with this filter, whether or not it is suspended.

@@ -199,6 +199,30 @@ impl StompSession {
         })
     }
 
+    /// Counts the `SEND` frames that have neither a receipt nor a transaction.
+    pub(super) fn unconfirmed_messages(&self, mut input: &[u8]) -> u64 {
+        let mut partial = self
+            .partial
+            .as_ref()
+            .filter(|_| !self.client.has_deferred());
+        let next = || {
+            let (head, body, received) = if let Some(it) = partial.take() {
+                let head = Head::parse(&it.bytes, self.version).ok()??;
+                (head, input, it.bytes.len() - it.head_bytes)
+            } else {
+                let frame = &input[stomp::heartbeat_bytes(input)..];
+                let head = Head::parse(frame, self.version).ok()??;
+                let body = &frame[head.bytes..];
+                (head, body, 0)
+            };
+            let missing = head.content_length.map(|it| it - received);
+            input = &body[stomp::body_end(body, missing).ok()?? + 1..];
+            let is_plain = head.get("receipt").is_none() && head.get("transaction").is_none();
+            Some(u64::from(head.command == "SEND" && is_plain))
+        };
+        std::iter::from_fn(next).sum()
+    }
+
     /// Parses a long head at most once per line, because a slow client would cost quadratic time.
     #[inline]
     fn parse_head<'a>(&mut self, input: &'a [u8]) -> Result<Option<Head<'a>>, Error> {

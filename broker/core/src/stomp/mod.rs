@@ -163,6 +163,10 @@ impl Handler for StompSession {
         self.read_frame_ahead(input, cx)
     }
 
+    fn count_unconfirmed(&mut self, input: &[u8]) -> u64 {
+        self.unconfirmed_messages(input)
+    }
+
     fn logged_in(&mut self, result: Result<(), LoginError>, cx: &mut StepContext<'_, '_>) {
         if let Err(error) = self.enter_vhost(result, cx) {
             self.refuse(&error, None, cx);

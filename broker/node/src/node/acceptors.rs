@@ -69,6 +69,7 @@ impl Acceptors {
             settings.map_err(anyhow::Error::msg)?;
             let mut bound = Listeners::bind_ports(config, Port::of_protocol(config, protocol)?)?;
             let ports = bound.ports();
+            broker.set_protocol_enabled(protocol, true);
             tasks.extend(accept(broker, &mut bound, protocol)?);
             broker.set_ports(service, ports);
         } else {
@@ -77,6 +78,7 @@ impl Acceptors {
                 // The port is closed when the task has ended, which always reports the abort.
                 let _ = Handle::current().block_on(task);
             }
+            broker.set_protocol_enabled(protocol, false);
             broker.set_ports(service, Vec::new());
         }
         listeners::publish_ports(config, &broker.ports())

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use tonic::Code;
 use warren_cluster::token::JoinToken;
+use warren_cluster_core::members::NodeState;
+use warren_runtime::cluster::{self as operate, maintenance};
 
 use super::nodes::eventually;
 use super::*;
@@ -305,4 +307,33 @@ async fn revoked_join_token_is_refused_and_the_bootstrap_token_file_is_deleted()
     let refused = cluster.revoke_join_token(request).await;
     assert_eq!(code(refused).0, Code::InvalidArgument);
     node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restart_ends_a_drain_only_if_no_permanent_one_has_come_before_or_after_it() {
+    let first = Node::start(|_| {}).await;
+    let second = events::joined(&first).await;
+    let (id, who) = (second.cluster.node(), &"test");
+    let is_drained = || second.cluster.directory().nodes[&id].value.state == NodeState::Draining;
+    for permanent in [
+        &[false][..],
+        &[false, true],
+        &[true, false],
+        &[false, false],
+    ] {
+        for is_permanent in permanent {
+            eventually("the drain is accepted", async || match is_permanent {
+                true => operate::drain_node(&first.broker, who, id).await.is_ok(),
+                false => maintenance::drain(&second.broker, who).await.is_ok(),
+            })
+            .await;
+            eventually("the node is drained", async || is_drained()).await;
+        }
+        maintenance::end_after_restart(&second.broker).await;
+        assert_eq!(is_drained(), permanent.contains(&true), "{permanent:?}");
+        let resumed = operate::resume_node(&second.broker, who, id).await;
+        resumed.expect("resumes");
+    }
+    second.stop().await;
+    first.stop().await;
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
+use warren_broker_core::discards::Discard;
 use warren_broker_core::protocol::PROTOCOLS_SINCE;
 use warren_config::protocols::OptionalProtocol::{self, Mqtt, Stomp, WebAmqp, WebMqtt, WebStomp};
 use warren_net::listener::accept_optional;
@@ -349,4 +350,83 @@ async fn publish_arrives_although_its_client_hangs_up_before_the_responses() {
         drop(backend);
         stop(node).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn disabling_a_protocol_closes_connections_that_have_not_logged_in() {
+    let (node, address) = start(Mqtt, &[("mqtt.login_timeout", "3600000")]).await;
+    let silent = Socket::open(address, b"").await;
+    eventually("the client has a session", async || {
+        node.broker.sessions().count() == 1
+    })
+    .await;
+    node.broker.set_protocol_enabled(Mqtt, false);
+    // The test's port stays open, so this stands for a client whose TLS handshake has just ended.
+    let late = Socket::open(address, b"").await;
+    for mut socket in [silent, late] {
+        let read = timeout(WITHIN, socket.0.read_to_end(&mut Vec::new())).await;
+        read.expect("is closed").expect("is not reset");
+    }
+    node.broker.set_protocol_enabled(Mqtt, true);
+    assert_eq!(
+        Socket::open(address, MQTT_CONNECT).await.read(4).await,
+        MQTT_ACCEPTED
+    );
+    stop(node).await;
+}
+
+fn set_memory_limit(node: &Node, limit: &str) {
+    let set = node
+        .broker
+        .set_alarm_threshold("vm_memory_high_watermark.absolute", limit);
+    set.expect("is valid");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn messages_that_wait_in_the_socket_are_counted_when_their_connection_ends() {
+    const PING: &[u8] = b"\xc0\0";
+    let (node, address) = start(Mqtt, &[]).await;
+    let mut sensor = Socket::open(address, MQTT_CONNECT).await;
+    assert_eq!(sensor.read(4).await, MQTT_ACCEPTED);
+    set_memory_limit(&node, "1");
+    for _ in 0..2 {
+        sensor.0.write_all(PING).await.expect("sends");
+        sensor.read(2).await;
+    }
+    let input = [PING, &b"\x30\x0a\0\x01treading".repeat(3000)].concat();
+    sensor.0.write_all(&input).await.expect("sends");
+    sensor.read(2).await;
+    drop(sensor);
+    let mut successor = Socket::open(address, MQTT_CONNECT).await;
+    assert_eq!(successor.read(4).await, MQTT_ACCEPTED);
+    eventually("all messages are counted", async || {
+        node.broker.snapshot().await.totals.discards[Discard::AtMostOnce] == 3000
+    })
+    .await;
+    drop(successor);
+    stop(node).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn message_of_a_disconnected_publisher_outlasts_a_short_alarm() {
+    const SENSOR: &[u8] = b"\x10\x0d\0\x04MQTT\x04\x02\0\0\0\x01b\
+        \xa2\x05\0\x01\0\x01x\xc0\0\x30\x0a\0\x01treading\xe0\0";
+    let (node, address) = start(Mqtt, &[]).await;
+    let subscribe = [MQTT_CONNECT, b"\x82\x06\0\x01\0\x01t\0"].concat();
+    let mut backend = Socket::open(address, &subscribe).await;
+    backend.read_until(b"\x90").await;
+    set_memory_limit(&node, "1");
+    drop(Socket::open(address, SENSOR).await);
+    let api = Client::of(&node.broker, Service::Http)
+        .await
+        .with_login("guest", "guest");
+    eventually("the sensor is blocked", async || {
+        let all = api.send("GET", "/api/connections", "").await.body;
+        all.contains(r#""state":"blocked""#)
+    })
+    .await;
+    set_memory_limit(&node, "64GB");
+    backend.read_until(b"reading").await;
+    drop(backend);
+    stop(node).await;
 }

@@ -1,7 +1,10 @@
 //! Decides whether the node accepts clients: its run state, maintenance mode and connection limits.
 
-use std::sync::Arc;
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+
+use warren_config::protocols::OptionalProtocol;
 
 use crate::connection_limit::ConnectionLimit;
 
@@ -19,6 +22,8 @@ pub struct Admission {
     draining: AtomicBool,
     /// Like `draining`, for the only node of a cluster. The cluster's rows do not record it.
     suspended: AtomicBool,
+    /// The protocols that an operator has disabled while the node runs.
+    pub(super) disabled: Mutex<BTreeSet<OptionalProtocol>>,
     /// The maximum number of concurrent clients.
     clients_max: AtomicUsize,
     /// The connections without a session yet, which are in the TLS handshake or the PROXY header.

@@ -11,10 +11,12 @@ use warren_broker_core::ids::SessionId;
 use warren_broker_core::node::NodeTask;
 use warren_broker_core::operations::orphans;
 use warren_broker_core::protocol::Protocol;
+use warren_config::protocols::OptionalProtocol;
 
 use super::admission::{DRAIN_TEXT, STOP_TEXT};
 use super::sessions::Mailbox;
 use super::{Broker, random};
+use crate::lock::lock;
 
 impl Broker {
     /// Opens the session of a new client of either AMQP version.
@@ -56,6 +58,26 @@ impl Broker {
         });
         if let Some(text) = self.admission.refusal() {
             mailbox.put([close_event(text)]);
+        }
+    }
+
+    /// Records the protocol of a new client's port. A client whose TLS or WebSocket handshake has
+    /// outlasted that port is closed.
+    pub fn assign_protocol(&self, mailbox: &Mailbox, protocol: OptionalProtocol) {
+        mailbox.set_protocol(protocol);
+        if lock(&self.admission.disabled).contains(&protocol) {
+            mailbox.put([disabled_event(protocol)]);
+        }
+    }
+
+    /// Disabling a protocol closes all its sessions, including those that open later.
+    pub fn set_protocol_enabled(&self, protocol: OptionalProtocol, is_enabled: bool) {
+        if is_enabled {
+            lock(&self.admission.disabled).remove(&protocol);
+        } else {
+            lock(&self.admission.disabled).insert(protocol);
+            self.sessions
+                .put_to_protocol(protocol, &disabled_event(protocol));
         }
     }
 
@@ -128,6 +150,10 @@ impl Broker {
 
 fn close_event(text: &str) -> Event {
     Event::Close { text: text.into() }
+}
+
+fn disabled_event(protocol: OptionalProtocol) -> Event {
+    close_event(&format!("{} was disabled on this node", protocol.name()))
 }
 
 pub(super) fn session_seed() -> u128 {

@@ -74,6 +74,7 @@ pub struct Logins {
     precedence: Precedence,
     /// Limits the concurrent questions for the reviews of open connections.
     reviews: Semaphore,
+    wills: permissions::WillReviews,
     api_waiters: Semaphore,
     checks: Checks,
     audit: Arc<Audit>,
@@ -130,6 +131,7 @@ impl Logins {
             guesses: Guesses::default(),
             precedence: Precedence::default(),
             reviews: Semaphore::new(permissions::REVIEWS_AT_ONCE),
+            wills: permissions::WillReviews::default(),
             api_waiters: Semaphore::new(API_WAITING_MAX),
             checks: Checks::new(memory),
             audit,

@@ -109,6 +109,12 @@ pub async fn add_node(
 
 pub async fn drain_node(broker: &Broker, who: &impl Display, id: NodeId) -> Result<(), Status> {
     describe(Event::new("node", "drain").name(id));
+    check_drain(broker, id).await?;
+    maintenance::unmark(broker, id).await?;
+    begin_drain(broker, who, id).await
+}
+
+async fn check_drain(broker: &Broker, id: NodeId) -> Result<(), Status> {
     let node = of(broker)?;
     let overview = node.overview().await;
     if let Some(cause) = placement::drain_risk(&node.placed(&overview), id) {
@@ -117,6 +123,10 @@ pub async fn drain_node(broker: &Broker, who: &impl Display, id: NodeId) -> Resu
             cause.describe(&overview.directory)
         )));
     }
+    Ok(())
+}
+
+async fn begin_drain(broker: &Broker, who: &impl Display, id: NodeId) -> Result<(), Status> {
     set_state(broker, id, NodeState::Draining).await?;
     tracing::info!(%who, node = %id, "draining node");
     Ok(())
@@ -128,6 +138,7 @@ pub async fn resume_node(broker: &Broker, who: &impl Display, id: NodeId) -> Res
     if id == of(broker)?.node() {
         broker.set_suspended(false);
     }
+    maintenance::unmark(broker, id).await?;
     tracing::info!(%who, node = %id, "node resumed");
     Ok(())
 }

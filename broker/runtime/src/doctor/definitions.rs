@@ -208,3 +208,33 @@ fn check_clients<'a>(view: &'a View, groups: &mut Groups<'a>) {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use warren_broker_core::definitions::{InitialVersion, ParameterKey, ParameterRow, RowStore};
+    use warren_cluster_core::rows::{Change, Version};
+
+    use super::*;
+
+    /// The optional checks that the doctor advises for a cluster with this one parameter.
+    fn advised(key: ParameterKey<'_>, row: &ParameterRow) -> Vec<String> {
+        let (mut topology, mut findings) = (Topology::new(0), Findings(Vec::new()));
+        let change = Change {
+            row: key.encode(),
+            value: Some(row.encode()),
+            version: Version(1),
+        };
+        topology.apply(RowStore::Replicated, &[change]).unwrap();
+        check_switches(&topology, &mut findings);
+        findings.0.into_iter().map(|it| it.subject).collect()
+    }
+
+    #[test]
+    fn optional_check_is_advised_on_an_upgraded_cluster_until_it_is_on() {
+        let [groups, dots] = OptionalCheck::ALL.map(OptionalCheck::parameter);
+        let switch = |is_on| advised(ParameterKey::global(groups), &ParameterRow::new(is_on));
+        assert_eq!(switch(false), [groups, dots]);
+        assert_eq!(switch(true), [dots]);
+        assert!(advised(InitialVersion::KEY, &InitialVersion(5).to_row()).is_empty());
+    }
+}

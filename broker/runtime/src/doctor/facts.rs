@@ -95,7 +95,11 @@ impl Facts {
             has_plain_s3_endpoint: has_plain_s3_endpoint(config),
             backups: lock(&broker.backups.status).clone(),
             auth_problems: broker.backends().map(|it| it.outages()).unwrap_or_default(),
-            auth_risks: config.auth.risks(),
+            auth_risks: [
+                config.auth.risks(),
+                broker.backends().map(|it| it.risks()).unwrap_or_default(),
+            ]
+            .concat(),
             now_ms: now_millis(),
         }
     }

@@ -15,7 +15,8 @@ pub struct Http {
     pub resource_url: Option<String>,
     pub topic_url: Option<String>,
     pub uses_get: bool,
-    pub allows_password_in_url: bool,
+    /// `None` allows it only for a service that accepts no POST.
+    pub allows_password_in_url: Option<bool>,
     pub timeout: Duration,
     pub requests_max: usize,
     pub tls: Tls,
@@ -38,7 +39,7 @@ pub(crate) const SECTION: Section = Section {
             .sets(|c, v| put_some(url(v), &mut c.auth.http.topic_url)),
         key("auth_http.http_method")
             .default("post")
-            .about("`post` or `get`. With `get`, passwords appear in URLs.")
+            .about("`post` or `get`. The next key decides about requests with a password.")
             .sets(|c, v| {
                 put(
                     one_of(v, &[("post", false), ("get", true)]),
@@ -46,9 +47,11 @@ pub(crate) const SECTION: Section = Section {
                 )
             }),
         key("warren.auth_http.allow_password_in_url")
-            .default("true")
-            .about("If `false`, a request with a password uses POST even with `get`.")
-            .sets(|c, v| put(boolean(v), &mut c.auth.http.allows_password_in_url)),
+            .about(
+                "With `get`, whether logins use GET too. If it is not set, they do so only if the \
+                 service accepts no POST.",
+            )
+            .sets(|c, v| put_some(boolean(v), &mut c.auth.http.allows_password_in_url)),
         key("auth_http.request_timeout")
             .default("5s")
             .unit(Unit::Milliseconds)

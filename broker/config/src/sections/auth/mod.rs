@@ -234,7 +234,7 @@ impl Auth {
             ),
             (
                 Backend::Http,
-                http.uses_get && http.allows_password_in_url,
+                http.uses_get && http.allows_password_in_url == Some(true),
                 "passwords are sent in URLs, because http_method is get",
             ),
         ];

@@ -3,6 +3,8 @@
 //! Invariant: within a channel, only acknowledgements and the methods that start a consumer
 //! overtake publishes. A transactional channel keeps its order.
 
+use std::collections::BTreeSet;
+
 use warren_protocol::frame::{self, Frame};
 use warren_protocol::{FrameKind, Method, Properties};
 
@@ -90,6 +92,37 @@ impl Session {
                 }
             }
         }
+    }
+
+    /// Counts the messages of channels that have neither confirms nor a transaction.
+    pub(crate) fn unconfirmed_messages(&mut self, mut input: &[u8]) -> u64 {
+        let has_deferred = self.conn.has_deferred();
+        let mut frames = Vec::new();
+        if let Some(partial) = self.partial_frame.filter(|_| !has_deferred) {
+            let Some(rest) = input.get(partial.bytes_left + 1..) else {
+                return 0;
+            };
+            frames.push((partial.channel, false));
+            input = rest;
+        }
+        let later = std::iter::from_fn(|| {
+            let (frame, size) = frame::parse(input, self.conn.wire.frame_max).ok()??;
+            input = &input[size..];
+            Some(frame)
+        });
+        let later = later.filter(publishes);
+        let later = later.map(|it| (it.channel, it.kind == FrameKind::Method));
+        let (mut count, mut seen) = (0, BTreeSet::new());
+        for (number, is_method) in frames.into_iter().chain(later) {
+            let open = self.channels.open_mut(number);
+            if let Some(channel) = open.filter(|it| matches!(it.mode, Mode::Plain)) {
+                // The channel counts a message that has begun if its rest is held or deferred.
+                let has_begun = channel.content.is_some() && channel.held.is_empty();
+                let continues = seen.insert(number) && has_begun && !has_deferred;
+                count += u64::from(is_method || continues);
+            }
+        }
+        count
     }
 
     /// Whether the frame begins a publish that lacks its exchange or its permission. That closes

@@ -175,7 +175,7 @@ fn failed_login_is_reported_only_to_clients_with_the_capability() {
 
 /// An authenticator that leaves every login to the driver.
 #[derive(Debug)]
-struct Elsewhere;
+pub(crate) struct Elsewhere;
 
 impl Authenticator for Elsewhere {
     fn note_login(&self, _: &str, _: LoginSource, _: Result<(), LoginError>) {}

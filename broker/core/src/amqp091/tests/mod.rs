@@ -15,7 +15,7 @@ mod expiration;
 pub(crate) mod external;
 mod flow;
 mod full_targets;
-mod handshake;
+pub(crate) mod handshake;
 mod header_policies;
 mod internal;
 mod lane;

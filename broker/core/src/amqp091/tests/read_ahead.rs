@@ -90,6 +90,29 @@ fn lost_connection_publishes_an_overtaken_message_and_counts_any_other() {
 }
 
 #[test]
+fn unread_messages_without_confirms_are_counted_once_wherever_the_alarm_begins() {
+    let plain = publish_frames(1, "", "q2", Properties::EMPTY, &[0; 5000]);
+    let confirmed = publish_frames(2, "", "q2", Properties::EMPTY, b"x");
+    let input = [&plain[..], &confirmed, &plain, &plain].concat();
+    for (before, wait_ms) in [(0, 0), (30, 0), (3000, 0), (0, 250), (3000, 250)] {
+        let mut world = World::new();
+        let client = world.connect();
+        world.send(client, 2, ChannelOpen);
+        world.send(client, 2, ConfirmSelect { nowait: false });
+        world.bytes(client, &input[..before]);
+        set_alarm(&mut world, client, true);
+        world.bytes(client, &input[before..]);
+        world.wait_ms(wait_ms);
+        world.bytes(client, &[]);
+        let unread = &input[input.len() - world.unread(client)..];
+        world.session(client).discard_input(unread);
+        world.disconnect(client);
+        let discards = world.session(client).take_counters().discards;
+        assert_eq!(discards[Discard::PublishFailed], 3, "{before} {wait_ms}");
+    }
+}
+
+#[test]
 fn forced_close_publishes_an_overtaken_message_that_awaits_its_confirm() {
     let (mut world, client) = blocked(|world, client| {
         world.send(client, 1, consume("q1", "t", false));

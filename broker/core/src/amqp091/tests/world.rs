@@ -456,6 +456,10 @@ impl World {
         }
     }
 
+    pub(crate) fn is_end_awaited(&self, client: usize) -> bool {
+        self.clients[client].session.is_end_awaited(&self.env())
+    }
+
     /// Bytes that the session has left in the driver's buffer.
     pub(crate) fn unread(&self, client: usize) -> usize {
         self.clients[client].unread.len()
@@ -733,6 +737,7 @@ impl Driver for World {
             NodeTask::Configure(vhost) => self.sweep.add(vhost),
             NodeTask::Reconfigure(version) => self.sweep.repeat_from(version),
             NodeTask::CountConnections => self.send_to_all_sessions(&Event::LimitAdded),
+            NodeTask::ApplyClientRules(_) => self.send_to_all_sessions(&Event::ClientRulesChanged),
             NodeTask::RecheckPermissions { user, vhost } => {
                 self.send_to_all_sessions(&Event::PermissionsChanged(Arc::new(
                     [(user, vhost)].into(),

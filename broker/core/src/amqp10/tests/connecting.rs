@@ -115,9 +115,12 @@ fn revoked_permission_detaches_the_consumer() {
 }
 
 #[test]
-fn silent_client_is_disconnected() {
+fn silent_client_is_disconnected_after_three_heartbeat_periods() {
     let mut rig = Rig::new();
-    rig.world.wait_ms(61_000);
+    assert_eq!(rig.world.session(rig.client).info().heartbeat, 60);
+    rig.world.wait_ms(179_000);
+    assert_eq!(rig.bytes(&[]), NOTHING);
+    rig.world.wait_ms(2000);
     assert_eq!(rig.bytes(&[]), ["close resource-limit-exceeded"]);
 }
 

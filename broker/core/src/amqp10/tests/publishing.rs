@@ -152,6 +152,23 @@ fn settlements_and_credit_overtake_a_transfer_beyond_the_allowance() {
 }
 
 #[test]
+fn unread_settled_messages_are_counted() {
+    let mut rig = Rig::new();
+    let mut unread = BytesMut::from(frame::HEARTBEAT);
+    for (settled, more) in [(true, true), (true, false), (false, false), (true, false)] {
+        let transfer = Transfer {
+            settled,
+            more,
+            ..Transfer::default()
+        };
+        frame::encode_with_payload(&mut unread, 0, &transfer, &data(b"x"));
+    }
+    rig.world.session(rig.client).discard_input(&unread);
+    let counted = discards(&mut rig.world, rig.client);
+    assert_eq!(counted, [(Discard::PublishFailed, 2)]);
+}
+
+#[test]
 fn connections_share_a_limit_during_an_alarm() {
     let mut rig = Rig::new();
     rig.sender(0, "/queues/q1");

@@ -143,31 +143,47 @@ fn permitted_subscription_overtakes_withheld_messages_which_the_next_connection_
     rig.expect(client, &["CONNACK present", "d1/a=x", "d1/c=x"]);
 }
 
-#[test]
-fn withheld_messages_above_the_limit_are_counted_and_unsubscribe_ends_the_suspension() {
+/// A client with one more message than it may pass over, followed by a permitted message.
+fn paused_device() -> (Rig, usize) {
     let mut rig = rig();
     offline_device(&mut rig, &["d1/a", "d1/b"]);
     allow_topics(&mut rig, "^d1.b");
     let client = rig.open(as_user("device", persistent("d1")));
+    let suspension = |rig: &mut Rig| rig.world.session(client).info().suspension;
+    assert!(suspension(&mut rig).is_some_and(|it| &*it.filter == "d1/a" && !it.stops_all));
     let publisher = rig.world.connect();
-    let frames = publish_frames(
-        1,
-        "amq.topic",
-        "d1.a",
-        warren_protocol::Properties::EMPTY,
-        b"x",
-    );
+    let properties = warren_protocol::Properties::EMPTY;
+    let frames = publish_frames(1, "amq.topic", "d1.a", properties, b"x");
     for _ in 0..=WITHHELD_MAX {
         rig.world.bytes(publisher, &frames);
     }
     rig.inject(&[message("d1/b", "x", 0)]);
-    assert_eq!(
-        discards(&mut rig.world, client),
-        [(Discard::NotSubscribed, 1)]
-    );
-    rig.unsubscribe(client, &["d1/a"]);
+    rig.expect(client, &["CONNACK present"]);
+    assert!(suspension(&mut rig).is_some_and(|it| it.stops_all));
+    assert_eq!(discards(&mut rig.world, client), []);
+    (rig, client)
+}
+
+#[test]
+fn deliveries_pause_at_the_limit_of_withheld_messages_and_none_is_lost() {
+    let (mut rig, client) = paused_device();
     allow_topics(&mut rig, "^d1");
-    rig.expect(client, &["CONNACK present", "d1/b=x", "UNSUBACK [0]"]);
+    rig.expect(client, &["DISCONNECT 0x89", "closed"]);
+    let client = rig.open(as_user("device", persistent("d1")));
+    let batches = std::iter::repeat_with(|| rig.received(client));
+    let received = Vec::from_iter(batches.take_while(|it| !it.is_empty()).flatten());
+    let commands = received.iter().filter(|it| *it == "d1/a=x").count();
+    assert_eq!(commands, WITHHELD_MAX as usize + 1);
+    assert_eq!(received.last().unwrap(), "d1/b=x");
+    assert_eq!(rig.world.session(client).info().suspension, None);
+}
+
+#[test]
+fn unsubscribe_ends_a_suspension_and_its_pause() {
+    let (mut rig, client) = paused_device();
+    rig.unsubscribe(client, &["d1/a"]);
+    rig.expect(client, &["UNSUBACK [0]", "d1/b=x"]);
+    assert_eq!(rig.world.session(client).info().suspension, None);
     assert_eq!(rig.queues_and_bindings(), (1, 1));
 }
 

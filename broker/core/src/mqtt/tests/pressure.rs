@@ -91,3 +91,45 @@ fn takeover_publishes_a_message_that_an_acknowledgement_has_overtaken() {
     rig.connect(clean(V5, "c"));
     rig.expect(watcher, &["result=r"]);
 }
+
+#[test]
+fn unread_messages_at_qos_0_are_counted_also_after_a_takeover() {
+    for (size, is_taken_over) in [(1, false), (1, true), (100_000, false)] {
+        let mut rig = Rig::new();
+        let client = rig.connect(clean(V311, "c"));
+        rig.world
+            .event(client, Event::Blocked(Some("low on disk".into())));
+        let payload = "0".repeat(size);
+        let packets = [0, 1, 0].map(|it| Packet::Publish(message("t", &payload, it)).to_vec(V311));
+        let input = packets.concat();
+        let (first, rest) = input.split_at(size / 2);
+        rig.world.bytes(client, first);
+        rig.world.bytes(client, rest);
+        if is_taken_over {
+            rig.connect(clean(V311, "c"));
+        }
+        let unread = &input[input.len() - rig.world.unread(client)..];
+        rig.world.session(client).discard_input(unread);
+        assert_eq!(discards(&mut rig.world, client), [(Discard::AtMostOnce, 2)]);
+    }
+}
+
+#[test]
+fn end_of_a_connection_is_awaited_only_if_it_has_a_subscription_or_a_will() {
+    let mut rig = Rig::new();
+    let will = Some(Will {
+        topic: "state",
+        ..Will::default()
+    });
+    let with_will = Connect {
+        will,
+        ..clean(V5, "c")
+    };
+    let clients = [
+        rig.connect(clean(V5, "a")),
+        rig.subscriber(clean(V5, "b"), "t", 0),
+        rig.connect(with_will),
+    ];
+    let awaited = clients.map(|it| rig.world.is_end_awaited(it));
+    assert_eq!(awaited, [false, true, true]);
+}

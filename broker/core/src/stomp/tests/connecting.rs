@@ -1,6 +1,8 @@
 //! Logins, versions, heartbeats and closing.
 
 use super::*;
+use crate::amqp091::tests::handshake::Elsewhere;
+use crate::auth::LoginError;
 use crate::definitions::VhostLimits;
 use crate::endpoint::event::Event;
 use crate::operations::limits;
@@ -65,6 +67,22 @@ fn credentials_in_connect_may_be_escaped_or_literal() {
     }
     let text = refusal(&mut node, |_| {}, r"CONNECT|login:a\cb|passcode:no");
     assert_eq!(text, "Access refused for user 'a:b'");
+}
+
+#[test]
+fn passcode_of_an_external_user_is_checked_once_and_literally() {
+    let mut node = Node::new();
+    node.options.authenticator = Some(Arc::new(Elsewhere));
+    let client = node.socket(|_| {});
+    assert_eq!(
+        node.ask(client, &[r"CONNECT|login:ann|passcode:a\cb"]),
+        NOTHING
+    );
+    let request = node.session(client).take_login().expect("is checked");
+    assert_eq!(request.login.password, br"a\cb");
+    node.event(client, Event::LoggedIn(Err(LoginError::WrongPassword)));
+    assert!(node.session(client).take_login().is_none());
+    assert_eq!(node.brief(client, &[]), ["error Bad CONNECT"]);
 }
 
 #[test]

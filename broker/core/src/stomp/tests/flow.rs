@@ -5,6 +5,7 @@ use warren_cluster_core::rows::RowGap;
 
 use super::*;
 use crate::definitions::RowStore;
+use crate::discards::Discard;
 use crate::endpoint::event::Event;
 use crate::node::Driver;
 use crate::server_names;
@@ -62,6 +63,25 @@ fn alarm_holds_a_send_without_expiring_the_clients_heartbeats() {
     node.wait_ms(60_000);
     node.event(client, Event::Blocked(None));
     assert_eq!(node.brief(client, &[]), ["a"]);
+}
+
+#[test]
+fn unread_messages_without_a_receipt_are_counted() {
+    for size in [1, 40_000] {
+        let mut node = Node::new();
+        let client = node.client();
+        node.event(client, Event::Blocked(Some("low on memory".into())));
+        let body = "x".repeat(size);
+        let frames = ["", "|receipt:1", ""].map(|it| format!("SEND|destination:q1{it}||{body}"));
+        let input = frames.map(|it| encode(&it)).join("\n").into_bytes();
+        let (first, rest) = input.split_at(size / 2);
+        node.bytes(client, first);
+        node.bytes(client, rest);
+        let unread = &input[input.len() - node.unread(client)..];
+        node.session(client).discard_input(unread);
+        let discards = node.session(client).take_counters().discards;
+        assert_eq!(discards[Discard::PublishFailed], 2);
+    }
 }
 
 #[test]

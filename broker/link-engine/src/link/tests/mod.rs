@@ -4,7 +4,9 @@ mod memory;
 mod rig;
 
 use warren_broker_model::definitions::links::{Component, LINKS_SINCE};
-use warren_broker_model::definitions::{QueueKey, QueueKind, QueueRow};
+use warren_broker_model::definitions::{
+    BindingKey, DestinationKind, QueueKey, QueueKind, QueueRow,
+};
 use warren_cluster_core::ids::ShardId;
 use warren_protocol::{FieldTable, FieldValue};
 
@@ -201,6 +203,24 @@ fn exchange_link_with_deliveries_repeats_its_bindings_once_after_a_new_one() {
         rig.run_for(40_000);
         assert_eq!(rig.source.exchange_binds, binds);
     }
+}
+
+#[test]
+fn mqtt_filter_with_a_dot_is_also_bound_upstream_with_rabbitmqs_key() {
+    let mut rig = federated();
+    let key = BindingKey {
+        vhost: "/",
+        source: b"amq.topic",
+        destination: b"mqtt-subscription-aqos1",
+        destination_kind: DestinationKind::Queue,
+        routing_key: b"spBv1/0.plant",
+        arguments: FieldTable::new(),
+    };
+    put(&mut rig.topology, key.encode(), BindingKey::value());
+    rig.bind(b"not/mqtt");
+    rig.run_for(1000);
+    let keys = Vec::from_iter(&rig.source.bound_keys);
+    assert_eq!(keys, ["not/mqtt", "spBv1.0.plant", "spBv1/0.plant"]);
 }
 
 #[test]

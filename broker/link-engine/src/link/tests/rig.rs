@@ -1,6 +1,6 @@
 //! Runs one link between two scripted brokers, in simulated time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::{Buf as _, BytesMut};
@@ -52,6 +52,8 @@ pub(super) struct Peer {
     pub(super) passive_declares: u32,
     pub(super) binds: u32,
     pub(super) exchange_binds: u32,
+    /// The routing keys of those bindings.
+    pub(super) bound_keys: BTreeSet<String>,
     /// It refuses `exchange.bind`.
     pub(super) lacks_exchange: bool,
     /// The `x-stream-offset` of each consumer.
@@ -161,7 +163,10 @@ impl Peer {
                     self.queues.remove(&it.queue.to_string());
                 }
                 self.binds += u32::from(matches!(other, Method::QueueBind(_)));
-                self.exchange_binds += u32::from(matches!(other, Method::ExchangeBind(_)));
+                if let Method::ExchangeBind(it) = other {
+                    self.exchange_binds += 1;
+                    self.bound_keys.insert(it.routing_key.to_string());
+                }
                 // The link counts these responses, but does not tell them apart.
                 BasicQosOk.encode_frame(1, out);
             }

@@ -14,7 +14,9 @@ use super::mutes::Mutes;
 use super::report::NodeReport;
 use super::restarts::Shutdowns;
 use super::shards::Cluster;
-use super::{certificates, limits, members, network, refusals, resources, shards, workload};
+use super::{
+    certificates, limits, members, network, refusals, resources, shards, suspensions, workload,
+};
 
 /// How long a [`Suspicion`] must last to become a fault. An election takes under two seconds.
 pub(super) const GRACE_MS: u64 = 10_000;
@@ -128,6 +130,7 @@ pub(super) fn assess(facts: Facts<'_>, before: &Memory) -> (Health, Memory) {
     certificates::assess(&mut assessor);
     limits::assess(&mut assessor, &mutes);
     refusals::assess(&mut assessor);
+    suspensions::assess(&mut assessor);
     workload::assess(&mut assessor, &cluster, &mutes);
     let (mut health, mut memory) = (assessor.health, assessor.memory);
     memory.shutdowns.clone_from(&before.shutdowns);

@@ -44,7 +44,7 @@ pub enum Class {
     Backup,
     Exchange,
     Link,
-    /// The clients that are refused for one reason, which is the object's name.
+    /// The clients that have one fault. The object's name is its reason or their protocol.
     Clients,
     Limit,
 }
@@ -190,6 +190,10 @@ kinds! {
         "Correct the settings of these clients. The node's log has more examples.";
     PublishesRefused "publishes-refused" Messaging Attention Clients "Publishes are refused"
         "Correct the application, its permissions or the exchange that it publishes to.";
+    SubscriptionsSuspended "subscriptions-suspended" Messaging Attention Clients
+        "Subscriptions are suspended"
+        "Restore the users' read permissions. If the restriction is intended, delete the \
+        subscriptions' bindings and disconnect the clients.";
     LimitReached "limit-reached" Messaging Attention Limit "Limit is reached" RAISE_LIMIT;
     LimitNear "limit-near" Messaging Attention Limit "Limit is nearly reached" RAISE_LIMIT;
     MessagesDiscarded "messages-discarded" Messaging Attention Queue "Queue is discarding messages"

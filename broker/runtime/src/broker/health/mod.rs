@@ -30,6 +30,7 @@ mod resources;
 mod restarts;
 mod shards;
 mod shortlist;
+mod suspensions;
 mod symptoms;
 #[cfg(test)]
 mod tests;

@@ -284,6 +284,7 @@ impl Broker {
                 .map(|it| Usage::of(it.usage()))
                 .unwrap_or_default(),
             rejections: self.recent_rejections(),
+            suspensions: lock(&self.statistics.suspensions).by_vhost(),
             symptoms,
             symptoms_age_ms: collected.map_or(u64::MAX, |it| it.elapsed().as_millis() as u64),
         }

@@ -13,6 +13,7 @@ use super::memory_use::ShardMemory;
 use crate::broker::backup_state::Status;
 use crate::broker::statistics::rejections::RejectionSeries;
 use crate::broker::statistics::report::Process;
+use crate::broker::statistics::suspensions::SuspendedClients;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -36,6 +37,7 @@ pub(super) struct NodeReport {
     pub(super) connections: Usage,
     pub(super) channels: Usage,
     pub(super) rejections: Vec<RejectionSeries>,
+    pub(super) suspensions: Vec<SuspendedClients>,
     pub(super) symptoms: Symptoms,
     /// The age of the statistics in which the symptoms were found.
     pub(super) symptoms_age_ms: u64,

@@ -20,6 +20,8 @@ use crate::broker::Broker;
 
 mod wills;
 
+pub(super) use self::wills::WillReviews;
+
 /// Reviews use few of a provider's connections, so that they do not delay logins and publishes.
 pub(super) const REVIEWS_AT_ONCE: usize = 4;
 /// A review's question is dropped after this wait, because its connection may have closed.

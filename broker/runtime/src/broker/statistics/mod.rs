@@ -26,6 +26,7 @@ pub mod queue_index;
 pub(super) mod rejections;
 pub mod report;
 mod requeue_loops;
+pub(super) mod suspensions;
 mod table;
 mod view;
 
@@ -59,6 +60,7 @@ pub use self::requeue_loops::RequeueLoop;
 pub use self::view::{ConsumerView, NodeView, View, ViewScope};
 use super::{Broker, events};
 use crate::background;
+use crate::lock::lock;
 
 /// The time from the end of a period until the other nodes' snapshots of it are requested.
 const FOLLOW_DELAY: Duration = Duration::from_millis(500);
@@ -69,6 +71,7 @@ pub struct Statistics {
     pub(super) discards: [AtomicU64; Discard::ALL.len()],
     inbox: Arc<Inbox>,
     rejections: std::sync::Mutex<rejections::RejectionLog>,
+    pub(super) suspensions: std::sync::Mutex<suspensions::Suspensions>,
     pub(super) logins: Arc<LoginCounts>,
     collector: Arc<Mutex<Collector>>,
     local: Cache<Snapshot>,
@@ -105,12 +108,14 @@ impl Broker {
     /// Adds a session's report that the collector has requested.
     pub fn report(&self, report: SessionReport) {
         self.count_rejections(&report);
+        lock(&self.statistics.suspensions).enter(report.id, &report.info);
         self.statistics.inbox.answer(report);
     }
 
     /// Adds a session's last report. `is_listed` says that it has reported its socket before.
     pub fn report_last(&self, report: SessionReport, is_listed: bool) {
         self.count_rejections(&report);
+        lock(&self.statistics.suspensions).enter(report.id, &report.info);
         self.statistics.inbox.last(report, is_listed);
     }
 
@@ -124,7 +129,7 @@ impl Broker {
     }
 
     /// The latest snapshot of this node, which can be a period old. This starts no collection.
-    pub(super) fn last_snapshot(&self) -> Arc<Snapshot> {
+    pub(crate) fn last_snapshot(&self) -> Arc<Snapshot> {
         self.statistics.local.last().unwrap_or_default()
     }
 

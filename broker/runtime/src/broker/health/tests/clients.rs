@@ -1,12 +1,16 @@
 //! Findings about refused clients, certificates and limits.
 
+use warren_broker_core::client::{SessionInfo, State, Suspension};
 use warren_broker_core::definitions::{ParameterKey, ParameterRow, VhostLimits};
+use warren_broker_core::endpoint::Peer;
 use warren_broker_core::endpoint::rejections::{Rejected, Rejection};
+use warren_broker_core::ids::SessionId;
 
 use super::super::certificates::Certificate;
 use super::super::limits::Usage;
 use super::*;
 use crate::broker::statistics::rejections::RejectionLog;
+use crate::broker::statistics::suspensions::Suspensions;
 
 fn refuse(world: &mut World, node: u64, reason: Rejection, count: u64) {
     let mut log = RejectionLog::default();
@@ -97,4 +101,37 @@ fn rare_temporary_refusals_are_critical_only_with_a_failing_provider() {
         let health = world.after(0);
         assert_eq!(health.list(|_, _| true).status() == "critical", expected);
     }
+}
+
+#[test]
+fn suspended_subscriptions_are_reported_until_their_clients_are_permitted_or_gone() {
+    let peer = Peer {
+        address: [192, 0, 2, 1].into(),
+        port: 1,
+        tls: false,
+    };
+    let client = |state, stops_all: Option<bool>| SessionInfo {
+        state,
+        client_id: Some("d1".into()),
+        suspension: stops_all.map(|stops_all| {
+            let filter = "commands/#".into();
+            Box::new(Suspension { filter, stops_all })
+        }),
+        ..SessionInfo::closed(peer, "ann".into(), "a".into())
+    };
+    let (mut world, mut log) = (World::new(), Suspensions::default());
+    log.enter(SessionId(1), &client(State::Running, Some(false)));
+    log.enter(SessionId(2), &client(State::Running, Some(true)));
+    (1..=2).for_each(|node| world.node(node).suspensions = log.by_vhost());
+    let health = world.after(0);
+    assert_eq!(health.findings[0].object.vhost.as_deref(), Some("a"));
+    assert_eq!(
+        health.findings[0].cause,
+        "Connected MQTT clients with a suspended subscription: 4. Of those, clients that receive \
+         no messages at all: 2. For example, client 'd1' of user 'ann' may not read 'commands/#'."
+    );
+    log.enter(SessionId(1), &client(State::Running, None));
+    log.enter(SessionId(2), &client(State::Closed, Some(true)));
+    (1..=2).for_each(|node| world.node(node).suspensions = log.by_vhost());
+    assert_eq!(world.after(0).findings, []);
 }
