@@ -23,6 +23,7 @@ MARKER = ("S", "marker")
 MARKER_SECONDS = 60
 PERMISSIONS = {"configure": "a", "write": "b", "read": "c"}
 POLICY = {"pattern": "^none$", "apply-to": "queues", "priority": 3, "definition": {"max-length": 5}}
+EXCHANGE_POLICY = {"apply-to": "exchanges", "definition": {"alternate-exchange": "y"}}
 ARGUMENTS = {"x-max-length": 5}
 # The step, and the method, path and body of its request. Each step builds on the earlier ones.
 REQUESTS: list[tuple[str, str, str, object]] = [
@@ -57,6 +58,11 @@ REQUESTS: list[tuple[str, str, str, object]] = [
     ("unbind exchange", "DELETE", "bindings/v/e/x/e/amq.direct/k", None),
     ("set matching policy", "PUT", "policies/v/p", {**POLICY, "pattern": "^classic$"}),
     ("clear matching policy", "DELETE", "policies/v/p", None),
+    ("set matching operator policy", "PUT", "operator-policies/v/p", {**POLICY, "pattern": "^quorum$"}),
+    ("clear matching operator policy", "DELETE", "operator-policies/v/p", None),
+    ("set exchange policy", "PUT", "policies/v/p", {**EXCHANGE_POLICY, "pattern": "^with-policy$"}),
+    ("add exchange with policy", "PUT", "exchanges/v/with-policy", {"type": "direct", "durable": True}),
+    ("clear exchange policy", "DELETE", "policies/v/p", None),
     ("purge queue", "DELETE", "queues/v/classic/contents", None),
     *[(f"delete {kind} queue", "DELETE", f"queues/v/{kind}", None) for kind in ("classic", "quorum", "stream")],
     ("delete exchange", "DELETE", "exchanges/v/x", None),
@@ -168,8 +174,11 @@ def use_channel(recorder: Recorder) -> None:
         channel.exchange_declare("x", "headers", auto_delete=True, internal=True)
         channel.queue_declare("q", exclusive=True, auto_delete=True, arguments=ARGUMENTS)
         channel.queue_bind("q", "x", "k", {"a": "b"})
+    with recorder.step("amqp091 declare passively"):
+        channel.exchange_declare("x", passive=True)
+        channel.queue_declare("q", passive=True)
     with recorder.step("amqp091 consume exclusively", "consumer.created"):
-        channel.basic_consume("q", print, True, True, "tag", {"x-priority": 3})
+        channel.basic_consume("q", print, True, True, "tag", {"x-priority": 3, "note": "text"})
     with recorder.step("amqp091 cancel the last consumer", "queue.deleted", "exchange.deleted"):
         channel.basic_cancel("tag")
     with recorder.step(None):
@@ -183,6 +192,13 @@ def use_channel(recorder: Recorder) -> None:
         client.close()
 
 
+def awaited_after(step: str) -> list[str]:
+    """The events that may follow the response to a step's request."""
+    if "matching" not in step:
+        return []
+    return ["queue.policy.updated" if step.startswith("set") else "queue.policy.cleared"]
+
+
 def observe(product: Product) -> dict[str, Any]:
     plugins = [*PROTOCOL_PLUGINS, "rabbitmq_event_exchange", "rabbitmq_federation"]
     with product.start(plugins=plugins) as broker:
@@ -191,7 +207,7 @@ def observe(product: Product) -> dict[str, Any]:
             use_protocol(broker, recorder, name)
         use_channel(recorder)
         for name, method, path, body in REQUESTS:
-            with recorder.step(f"api {name}"):
+            with recorder.step(f"api {name}", *awaited_after(name)):
                 recorder.cases[f"api {name}"] = broker.api(method, path, body)[0]
         with recorder.step("api refusal"):
             broker.api("GET", "whoami", login="guest:wrong")

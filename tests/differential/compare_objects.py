@@ -19,6 +19,7 @@ VOLATILE = [
     *("*peer_port", "connected_at", "*.rate", "reductions", "garbage_collection.*", "memory", "password_hash"),
     *("recv_*", "send_*"),
 ]
+TAGS = ("exclusive_consumer_tag", "single_active_consumer_tag")
 REFRESH_SECONDS = 6
 SNAPSHOTS_MAX = 10
 # These fields depend on the time since the last message.
@@ -149,6 +150,8 @@ def snapshot(broker: Broker) -> dict[str, Any]:
             if row.get("protocol") == "AMQP 1-0":
                 path = f"connections/{quote(row['name'], safe='')}/sessions"
                 record(cases, "sessions amqp10", broker.api("GET", path)[1][0])
+    for row in broker.api("GET", f"queues?columns=name,{','.join(TAGS)}")[1]:
+        cases |= {f"column {tag} of {row['name']}": row[tag] for tag in TAGS if row.get(tag)}
     return cases
 
 

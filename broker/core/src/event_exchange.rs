@@ -4,20 +4,24 @@
 //! Invariant: no operation waits for an event, and no event is built unless the exchange has a
 //! binding.
 
+mod policies;
+
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use bytes::BytesMut;
 use warren_cluster_core::batch::Batch;
 use warren_cluster_core::ids::ShardId;
-use warren_cluster_core::rows::Change;
+use warren_cluster_core::rows::{Change, Transaction};
 use warren_protocol::{FieldTable, FieldValue, Properties};
 
+pub use self::policies::{ChangedPolicies, PolicyEvents, WaitingPolicies};
 use crate::definitions::links::{Component, without_passwords};
 use crate::definitions::{
-    BindingKey, DestinationKind, ExchangeKey, ExchangeRow, OwnQueue, ParameterKey, ParameterRow,
-    PermissionKey, PermissionRow, PolicyKey, PolicyKind, PolicyRow, Predeclared, QueueKey,
-    QueueRow, RowError, TopicPermissionKey, TopicPermissionRow, UserKey, UserRow, VhostKey,
-    VhostRow, kind,
+    AUTHORS_SINCE, Author, BindingKey, DestinationKind, ExchangeKey, ExchangeRow, OwnQueue,
+    ParameterKey, ParameterRow, PermissionKey, PermissionRow, PolicyKey, PolicyKind, PolicyRow,
+    Predeclared, QueueKey, QueueRow, RowError, TopicPermissionKey, TopicPermissionRow, UserKey,
+    UserRow, VhostKey, VhostRow, kind,
 };
 use crate::dispatch::work::{Item, Work};
 use crate::message::MessageParts;
@@ -27,7 +31,8 @@ use crate::topology::{Destination, Exchange, RouteBuffer, Topology, Vhost};
 
 const EXCHANGE: &[u8] = Predeclared::EVENTS.name.as_bytes();
 
-/// RabbitMQ's name for an unknown user. A changed row does not record the user that changed it.
+const AUTHOR_HEADER: &str = "user_who_performed_action";
+/// RabbitMQ's name for an unknown user. It stands for the author of an unsigned transaction.
 const UNKNOWN_USER: &str = "unknown";
 
 /// Whether the event exchange has a binding.
@@ -35,6 +40,43 @@ const UNKNOWN_USER: &str = "unknown";
 pub fn has_bindings(topology: &Topology) -> bool {
     let vhost = topology.vhost(Predeclared::VHOST_OF_EVENTS);
     vhost.is_some_and(|vhost| vhost.bindings_of_source(EXCHANGE).next().is_some())
+}
+
+/// Names the user in the events of this transaction, if events are published.
+pub fn sign(topology: &Topology, transaction: &mut Transaction, user: &str) {
+    if topology.cluster_version() >= AUTHORS_SINCE && has_bindings(topology) {
+        Author::sign(transaction, user);
+    }
+}
+
+/// The changes with the names of their authors, without the changes that only name an author.
+fn with_authors(changes: &[Change]) -> impl Iterator<Item = (usize, &Change, &str)> {
+    let mut authors = changes.iter().filter_map(Author::of).peekable();
+    changes.iter().enumerate().filter_map(move |(at, change)| {
+        if Author::of(change).is_some() {
+            authors.next();
+            return None;
+        }
+        let author = authors.peek();
+        let author = author.filter(|it| it.versions.contains(&change.version));
+        Some((at, change, author.map_or(UNKNOWN_USER, |it| it.name)))
+    })
+}
+
+/// The vhosts whose policies are among these changes.
+pub(crate) fn changed_policies(
+    (before, next): (&Topology, &Topology),
+    changes: &[Change],
+) -> impl Iterator<Item = ChangedPolicies> {
+    let policies = with_authors(changes).filter(|it| it.1.row.kind == kind::POLICY);
+    policies.filter_map(move |(_, change, author)| {
+        let vhost = PolicyKey::decode(&change.row.key).ok()?.vhost;
+        Some(ChangedPolicies {
+            before: Arc::clone(before.vhost(vhost)?),
+            after: Arc::clone(next.vhost(vhost)?),
+            author: author.into(),
+        })
+    })
 }
 
 /// The batch number of batches whose outcome no session waits for.
@@ -119,13 +161,13 @@ pub fn of_changes(
     is_told_here: impl Fn(&Change) -> bool,
 ) -> Vec<(ShardId, Batch)> {
     let mut batches = BTreeMap::<ShardId, Batch>::new();
-    for (at, change) in changes.iter().enumerate() {
+    for (at, change, author) in with_authors(changes) {
         if !is_told_here(change) || is_written_again(change, &changes[at + 1..]) {
             continue;
         }
         // Unreadable rows are reported when the topology applies them.
         for (key, headers) in of_change((before, next), change).unwrap_or_default() {
-            let headers = headers.with("user_who_performed_action", UNKNOWN_USER);
+            let headers = headers.with(AUTHOR_HEADER, author);
             publish(next, key, headers, now, |shard, write| {
                 let batch = batches.entry(shard).or_insert_with(|| Batch::new(0));
                 batch.push(write);
@@ -165,7 +207,11 @@ fn of_change(
                 value,
             )?]
         }
-        kind::EXCHANGE => Vec::from_iter(of_exchange(before, ExchangeKey::decode(key)?, value)?),
+        kind::EXCHANGE => Vec::from_iter(of_exchange(
+            (before, next),
+            ExchangeKey::decode(key)?,
+            value,
+        )?),
         kind::QUEUE => Vec::from_iter(of_queue((before, next), QueueKey::decode(key)?, value)?),
         kind::BINDING => vec![of_binding(&BindingKey::decode(key)?, value.is_some())],
         kind::POLICY => of_policy(PolicyKey::decode(key)?, value)?,
@@ -201,7 +247,7 @@ fn of_vhost(
             headers.with("deletion_protection", is_protected),
         )],
         None => {
-            let created = exchanges.map(|(headers, it)| exchange_created(headers, it.row()));
+            let created = exchanges.map(|(headers, it)| exchange_created(headers, it.row(), ""));
             created.chain([("vhost.created", headers)]).collect()
         }
     })
@@ -276,7 +322,7 @@ fn of_topic_permission(
 }
 
 fn of_exchange(
-    before: &Topology,
+    (before, next): (&Topology, &Topology),
     key: ExchangeKey<'_>,
     value: Option<&[u8]>,
 ) -> Result<Option<Event>, RowError> {
@@ -289,11 +335,15 @@ fn of_exchange(
         // The row was rewritten without a change.
         return Ok(None);
     }
-    Ok(Some(exchange_created(headers, row)))
+    let takes = |policy: &PolicyRow| policy.apply_to.takes_exchanges();
+    let vhost = next.vhost(key.vhost);
+    let policy = vhost.and_then(|it| it.policies().find(PolicyKind::User, key.name, takes));
+    let policy = policy.map_or("", |it| &it.name);
+    Ok(Some(exchange_created(headers, row, policy)))
 }
 
-fn exchange_created(headers: FieldTable, row: ExchangeRow) -> Event {
-    let headers = headers.with("type", row.kind.name());
+fn exchange_created(headers: FieldTable, row: ExchangeRow, policy: &str) -> Event {
+    let headers = headers.with("type", row.kind.name()).with("policy", policy);
     let headers = headers.with("durable", row.durable);
     let headers = headers.with("auto_delete", row.auto_delete);
     let headers = headers.with("internal", row.internal);
@@ -351,20 +401,11 @@ fn of_binding(key: &BindingKey<'_>, is_there: bool) -> Event {
 /// In RabbitMQ, an operator policy is also a parameter.
 fn of_policy(key: PolicyKey<'_>, value: Option<&[u8]>) -> Result<Vec<Event>, RowError> {
     let is_operators = key.kind == PolicyKind::Operator;
-    let fields = value.map(PolicyRow::decode).transpose()?.map(|row| {
-        FieldTable::new()
-            .with("pattern", row.pattern)
-            .with("apply-to", row.apply_to.name())
-            .with("priority", row.priority)
-            .with("definition", row.definition)
-    });
+    let row = value.map(PolicyRow::decode).transpose()?;
     let identity = named(key.name.as_bytes(), key.vhost);
-    let mut headers = identity.clone().with("is_operator_policy", is_operators);
-    for (name, field) in fields.iter().flat_map(FieldTable::iter) {
-        headers.set(name.clone(), field.clone());
-    }
-    let mut events = match fields {
-        Some(_) => vec![("policy.set", headers)],
+    let headers = identity.clone().with("is_operator_policy", is_operators);
+    let mut events = match &row {
+        Some(row) => vec![("policy.set", with_policy(headers, row))],
         None if is_operators => vec![
             ("policy.cleared", headers),
             ("operator.policy.cleared", identity),
@@ -377,9 +418,18 @@ fn of_policy(key: PolicyKey<'_>, value: Option<&[u8]>) -> Result<Vec<Event>, Row
             component: "operator_policy",
             name: key.name,
         };
-        events.push(parameter_event(key, fields.map(FieldValue::from)));
+        let value = row.map(|it| with_policy(FieldTable::new(), &it).into());
+        events.push(parameter_event(key, value));
     }
     Ok(events)
+}
+
+fn with_policy(headers: FieldTable, row: &PolicyRow) -> FieldTable {
+    headers
+        .with("pattern", &*row.pattern)
+        .with("apply-to", row.apply_to.name())
+        .with("priority", row.priority)
+        .with("definition", row.definition.clone())
 }
 
 fn of_parameter(

@@ -234,8 +234,12 @@ pub(super) async fn run(verb: Action, call: &Call) -> Result<()> {
                 "Closing connections of user '{user}', reason: {explanation}"
             ));
             request.user = Some(user);
-            let closed = close_all(statistics, request, &explanation, Duration::ZERO);
-            closed.await.map(drop)
+            let closed = close_all(statistics, request, &explanation, Duration::ZERO).await?;
+            // With `--quiet`, RabbitMQ prints nothing.
+            match out.is_verbose() || out.is_json() {
+                true => out.passed(format!("Closed {closed} connections")),
+                false => Ok(()),
+            }
         }
     }
 }

@@ -37,8 +37,10 @@ pub struct TlsDetails {
 pub(super) struct EventState {
     /// The node's end of the socket. The client of a shovel or federation link has none.
     local: Option<SocketAddr>,
-    /// Milliseconds since 1970.
-    connected_at: Option<u64>,
+    /// Milliseconds since 1970. It is set together with `local`.
+    connected_at: u64,
+    /// The number of consumers that have ended together with their channel.
+    last_consumers: u32,
     tls: Option<Box<TlsDetails>>,
     /// The queue of each announced consumer. When a queue's deletion ends its consumers, the
     /// topology no longer has its name.
@@ -54,7 +56,7 @@ impl<P> Client<P> {
         let state = self.event_state.get_or_insert_default();
         // A dual-stack listener reports IPv4 addresses in IPv6 form.
         state.local = Some(SocketAddr::new(local.ip().to_canonical(), local.port()));
-        state.connected_at = Some((self.endpoint.options.clock)());
+        state.connected_at = (self.endpoint.options.clock)();
         state.tls = tls.map(Box::new);
     }
 
@@ -131,18 +133,30 @@ impl<P> Client<P> {
         event_exchange::emit(topology, key, headers, now, cx.work);
     }
 
-    /// Publishes the opening or closing of a channel.
-    pub(crate) fn announce_channel(
+    fn with_channel(&self, headers: FieldTable, number: u16) -> FieldTable {
+        headers
+            .with("name", format!("{} ({number})", self.connection_name()))
+            .with("pid", format!("{} ({number})", self.connection_pid()))
+            .with("number", i32::from(number))
+    }
+
+    /// Publishes `channel.created`.
+    pub(crate) fn announce_channel(&mut self, number: u16, cx: &mut StepContext<'_, '_>) {
+        self.announce("channel.created", cx, |client, headers| {
+            client.with_channel(headers, number)
+        });
+    }
+
+    /// Publishes `channel.closed` for a channel that had this many consumers.
+    pub(crate) fn announce_channel_closed(
         &mut self,
-        key: &str,
         number: u16,
+        consumers: u32,
         cx: &mut StepContext<'_, '_>,
     ) {
-        self.announce(key, cx, |client, headers| {
-            headers
-                .with("name", format!("{} ({number})", client.connection_name()))
-                .with("pid", format!("{} ({number})", client.connection_pid()))
-                .with("number", i32::from(number))
+        self.announce("channel.closed", cx, |client, headers| {
+            let headers = headers.with("consumer_count", i64::from(consumers));
+            client.with_channel(headers, number)
         });
     }
 
@@ -162,7 +176,7 @@ impl<P> Client<P> {
         let announced = announced.filter(|it| it.id() == holding.queue);
         let queue = topology.queue(holding.queue).or(announced.as_ref());
         let is_new = key == "consumer.created";
-        self.announce(key, cx, |_, headers| {
+        self.announce(key, cx, |client, headers| {
             let headers = headers
                 .with("consumer_tag", text(holding.tag.as_bytes()))
                 .with(
@@ -174,7 +188,7 @@ impl<P> Client<P> {
                 .with("prefetch_count", i64::from(holding.prefetch))
                 .with("channel", i32::from(holding.channel));
             match is_new {
-                true => headers.with("arguments", consumer_arguments(holding)),
+                true => headers.with("arguments", client.consumer_arguments(holding)),
                 false => headers,
             }
         });
@@ -207,16 +221,31 @@ impl<P> Client<P> {
             .filter(is_one)
             .cloned()
             .collect();
+        if let Some(state) = &mut self.event_state {
+            state.last_consumers = state.last_consumers.saturating_add(gone.len() as u32);
+        }
         for holding in gone {
             self.announce_consumer("consumer.deleted", &holding, cx);
         }
     }
 
-    /// Adds the headers of `connection.created` and `connection.closed`, except `timeout`.
+    fn consumer_arguments(&self, holding: &HolderState) -> FieldTable {
+        let others = self.endpoint.holders.arguments(holding.number);
+        let others = Table::from_raw(&others).to_field_table();
+        match (others.unwrap_or_default(), holding.priority) {
+            (others, 0) => others,
+            (others, priority) => others.with("x-priority", priority),
+        }
+    }
+
+    /// Adds the headers of `connection.created` and `connection.closed`.
     fn with_connection(&self, headers: FieldTable, info: &SessionInfo) -> FieldTable {
         let state = self.event_state.as_deref();
         let mut headers = self.with_local_address(headers);
-        if let Some(millis) = state.and_then(|it| it.connected_at) {
+        if let Some(millis) = state
+            .filter(|it| it.local.is_some())
+            .map(|it| it.connected_at)
+        {
             headers = headers.with("connected_at", i64::try_from(millis).unwrap_or(i64::MAX));
         }
         let properties = Table::from_raw(&info.client_properties).to_field_table();
@@ -234,14 +263,8 @@ impl<P> Client<P> {
             .with("auth_mechanism", info.mechanism)
             .with("channel_max", i32::from(info.channel_max))
             .with("frame_max", i64::from(info.frame_max))
+            .with("timeout", i64::try_from(info.heartbeat).unwrap_or(i64::MAX))
             .with("client_properties", properties)
-    }
-}
-
-fn consumer_arguments(holding: &HolderState) -> FieldTable {
-    match holding.priority {
-        0 => FieldTable::new(),
-        priority => FieldTable::new().with("x-priority", priority),
     }
 }
 
@@ -259,26 +282,23 @@ fn with_tls(headers: FieldTable, tls: Option<&TlsDetails>) -> FieldTable {
         .with("peer_cert_validity", &*tls.validity)
 }
 
-fn with_timeout(headers: FieldTable, info: &SessionInfo) -> FieldTable {
-    headers.with("timeout", i64::try_from(info.heartbeat).unwrap_or(i64::MAX))
-}
-
 /// Publishes `connection.created`.
 pub(super) fn announce_connection(session: &mut impl Handler, cx: &mut StepContext<'_, '_>) {
     if !event_exchange::has_bindings(cx.env.topology) {
         return;
     }
-    let (info, client) = (info::snapshot(session), session.client_mut());
+    let (mut info, client) = (info::snapshot(session), session.client_mut());
+    // The other protocols start their timers after this event.
+    info.heartbeat = match client.protocol {
+        Protocol::Amqp091 => info.heartbeat,
+        Protocol::Amqp10 => client.options.heartbeat.into(),
+        _ => client.pending_login().map_or(0, |it| it.heartbeat_seconds),
+    };
     client.announce("connection.created", cx, |client, headers| {
-        let headers = client.with_connection(headers, &info);
-        // The other protocols start their heartbeats after this event.
-        match client.protocol {
-            Protocol::Amqp091 => with_timeout(headers, &info),
-            _ => headers,
-        }
+        client.with_connection(headers, &info)
     });
     if client.protocol == Protocol::Stomp {
-        client.announce_channel("channel.created", STOMP_CHANNEL, cx);
+        client.announce_channel(STOMP_CHANNEL, cx);
     }
 }
 
@@ -289,9 +309,11 @@ pub(super) fn announce_close(session: &mut impl Handler, cx: &mut StepContext<'_
     }
     let (info, client) = (info::snapshot(session), session.client_mut());
     if client.protocol == Protocol::Stomp {
-        client.announce_channel("channel.closed", STOMP_CHANNEL, cx);
+        let state = client.event_state.as_ref();
+        let consumers = state.map_or(0, |it| it.last_consumers);
+        client.announce_channel_closed(STOMP_CHANNEL, consumers, cx);
     }
     client.announce("connection.closed", cx, |client, headers| {
-        with_timeout(client.with_connection(headers, &info), &info)
+        client.with_connection(headers, &info)
     });
 }

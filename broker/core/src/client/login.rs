@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use warren_cluster_core::ids::Instant;
-use warren_protocol::ReplyCode;
+use warren_protocol::{FieldTable, ReplyCode};
 
 use super::attempt::Attempt;
 use super::lifecycle_events::announce_connection;
@@ -111,6 +111,10 @@ pub(crate) struct PendingLogin {
     /// The user name in the client's certificate.
     certified: Option<String>,
     is_foreign_origin: bool,
+    /// The SASL mechanism of the login.
+    mechanism: Option<&'static str>,
+    /// The heartbeat interval, in a protocol whose timers start after the login.
+    pub(super) heartbeat_seconds: u64,
 }
 
 #[derive(PartialEq, Eq)]
@@ -136,6 +140,8 @@ impl PendingLogin {
             attempt: Attempt::default(),
             certified: None,
             is_foreign_origin: false,
+            mechanism: None,
+            heartbeat_seconds: 0,
         }
     }
 
@@ -179,6 +185,20 @@ impl<P> Client<P> {
         }
     }
 
+    /// Records the client's SASL mechanism, which otherwise follows from its [`Proof`].
+    pub(crate) fn note_mechanism(&mut self, mechanism: &'static str) {
+        if let Some(pending) = self.pending_login() {
+            pending.mechanism = Some(mechanism);
+        }
+    }
+
+    /// Records the heartbeat interval for `connection.created`, which precedes the timers' start.
+    pub(crate) fn note_heartbeat(&mut self, seconds: u64) {
+        if let Some(pending) = self.pending_login() {
+            pending.heartbeat_seconds = seconds;
+        }
+    }
+
     /// Whether the client has presented a certificate that names a user.
     pub(crate) fn has_certificate(&self) -> bool {
         matches!(&self.phase, Phase::Handshake(it) if it.certified.is_some())
@@ -206,6 +226,11 @@ impl<P> Client<P> {
         cx: &mut StepContext<'_, '_>,
     ) -> Option<Result<(), LoginError>> {
         let (pending, topology) = (self.pending_login()?, cx.env.topology);
+        pending.mechanism.get_or_insert(match proof {
+            Proof::Password(_) => "PLAIN",
+            Proof::Certificate => "EXTERNAL",
+            Proof::Anonymous => "ANONYMOUS",
+        });
         let checked = match (pending.trusted.take(), proof) {
             (Some(identity), _) => {
                 let user = identity.user().map_or(TRUSTED_USER, |it| &**it);
@@ -319,18 +344,23 @@ impl<P> Client<P> {
             _ => std::mem::take(&mut pending.claimed),
         };
         pending.claimed.clone_from(&claimed);
+        let mechanism = pending.mechanism.unwrap_or_default();
         let result = checked.map(|identity| pending.stage = Stage::Authenticated(identity));
         if let Err(error) = result {
             self.note_login_error(error);
         }
-        match result {
-            Ok(()) => self.announce("user.authentication.success", cx, |_, headers| {
+        let of_login = |client: &Self, headers: FieldTable| match client.protocol {
+            Protocol::Amqp091 | Protocol::Amqp10 => {
+                let headers = headers.with("auth_mechanism", mechanism);
                 headers.with("name", claimed)
-            }),
+            }
+            _ => headers.with("name", claimed),
+        };
+        match result {
+            Ok(()) => self.announce("user.authentication.success", cx, of_login),
             Err(error) if error.is_temporary() => {}
-            Err(error) => self.announce("user.authentication.failure", cx, |_, headers| {
-                let reason = error.to_string();
-                headers.with("name", claimed).with("error", reason)
+            Err(error) => self.announce("user.authentication.failure", cx, |it, headers| {
+                of_login(it, headers).with("error", error.to_string())
             }),
         }
         result

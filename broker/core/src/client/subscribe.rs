@@ -54,15 +54,31 @@ impl<P> Client<P> {
             prefetch: u32::from(request.prefetch),
             has_link_credit: false,
         };
-        Ok(match stream {
+        let (number, token) = match stream {
             Some(stream) => consumers.attach_to_stream(queue, (subscription, stream), endpoint, cx),
             None => consumers.attach(queue, subscription, endpoint, cx),
-        })
+        };
+        endpoint.holders.keep_arguments(number, request.arguments);
+        Ok((number, token))
     }
 
     /// Completes the start of a consumer that its shard has attached.
     pub(crate) fn consumer_started(&mut self, number: u32, cx: &mut StepContext<'_, '_>) {
-        if let Some(holding) = self.endpoint.holders.get(number).cloned() {
+        self.consumer_started_within(number, 0, cx);
+    }
+
+    /// Like [`Self::consumer_started`]. `window` is the connection's limit on unacknowledged
+    /// messages, which the event shows for a consumer without a limit of its own.
+    pub(crate) fn consumer_started_within(
+        &mut self,
+        number: u32,
+        window: u16,
+        cx: &mut StepContext<'_, '_>,
+    ) {
+        if let Some(mut holding) = self.endpoint.holders.get(number).cloned() {
+            if holding.prefetch == 0 {
+                holding.prefetch = window.into();
+            }
             self.announce_consumer("consumer.created", &holding, cx);
             self.endpoint.start_reading(number);
         }

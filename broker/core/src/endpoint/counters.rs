@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::ops::{AddAssign, Index, IndexMut};
 
+use bytes::Bytes;
 use warren_protocol::ShortString;
 
 use super::consumer::Consumers;
@@ -226,6 +227,8 @@ pub struct ConsumerInfo {
     pub priority: i32,
     /// The consumer's `x-consumer-timeout` argument.
     pub timeout: Option<u32>,
+    /// The encoded entries of a table with its other arguments.
+    pub arguments: Bytes,
     pub prefetch_count: u32,
     pub messages_unacknowledged: u32,
     /// The consumer had unacknowledged messages at its last report, and has settled none since.

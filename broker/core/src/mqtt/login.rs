@@ -49,8 +49,15 @@ impl MqttSession {
         let requested_expiry = self.negotiate(connect)?;
         self.terms.client_id = self.client_id(connect, &transport)?;
         self.terms.client_hash = client_hash(self.terms.client_id.as_bytes());
-        let (vhost, proof) = self.credentials(connect)?;
-        let vhost = vhost.or_else(|| mapped_vhost(&transport, cx.env.topology));
+        let (credentials, topology) = (self.credentials(connect), cx.env.topology);
+        let named = credentials.as_ref().ok().and_then(|it| it.0);
+        let vhost = named.or_else(|| mapped_vhost(&transport, topology));
+        let vhost = vhost.unwrap_or(&self.options.vhost).to_owned();
+        // A banned client that keeps retrying must not cost a password check.
+        if let Some(vhost) = topology.vhost(&vhost) {
+            self.apply_rules(vhost)?;
+        }
+        let (_, proof) = credentials?;
         let will = connect
             .will
             .map(|will| self.convert_will(&will))
@@ -59,7 +66,7 @@ impl MqttSession {
             clean_start: connect.clean_start,
             will,
             requested_expiry,
-            vhost: vhost.unwrap_or(&self.options.vhost).to_owned(),
+            vhost,
             mechanism: match proof {
                 Proof::Password(_) => "PLAIN",
                 Proof::Certificate => "EXTERNAL",
@@ -73,6 +80,7 @@ impl MqttSession {
             self.client
                 .introduce(&handshake.vhost, &self.terms.client_id);
         }
+        self.client.note_heartbeat(connect.keep_alive.into());
         self.log_in(proof, cx);
         Ok(())
     }

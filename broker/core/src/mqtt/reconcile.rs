@@ -161,7 +161,10 @@ impl MqttSession {
         };
         match state.awaited.remove(&token) {
             None => return Ok(()),
-            Some(Some(consumer)) if result.is_ok() => self.client.consumer_started(consumer, cx),
+            Some(Some(consumer)) if result.is_ok() => {
+                let window = self.terms.in_flight_max;
+                self.client.consumer_started_within(consumer, window, cx);
+            }
             Some(Some(consumer)) => self.channel.remove_consumer(consumer, &mut self.client, cx),
             Some(None) => {}
         }

@@ -8,7 +8,10 @@ use warren_cluster_core::inbox::Input;
 use warren_cluster_core::rows::{Change, Version, WaitFor};
 
 use super::{Driver, LaneInput, NodeTask, Notice, dead_letters, row_gaps};
-use crate::definitions::{PermissionKey, PolicyKey, RowStore, TopicPermissionKey, kind};
+use crate::definitions::mqtt::client_hash;
+use crate::definitions::{
+    ParameterKey, PermissionKey, PolicyKey, RowStore, RuleKind, Selector, TopicPermissionKey, kind,
+};
 use crate::dispatch::reconcile;
 use crate::endpoint::event::{Deletion, Event};
 use crate::event_exchange;
@@ -78,6 +81,7 @@ pub(super) fn apply<D: Driver>(
     if !is_first {
         schedule_option_updates(driver, replicated());
         schedule_permission_checks(driver, replicated());
+        schedule_client_rules(driver, replicated());
     }
     for (store, changes) in stores() {
         clean_up_ownerless(driver, store, changes, is_ended);
@@ -122,7 +126,7 @@ fn clean_up_ownerless(
 
 /// Publishes changes to the event exchange. Only one node publishes each change.
 fn announce<D: Driver>(
-    driver: &D,
+    driver: &mut D,
     before: &Topology,
     next: &Topology,
     (store, changes): (RowStore, &[Change]),
@@ -137,6 +141,10 @@ fn announce<D: Driver>(
             }
         });
     follow_ups.extend(dead_letters::unawaited(batches.into_iter().collect()));
+    if driver.leads_definitions() {
+        event_exchange::changed_policies((before, next), changes)
+            .for_each(|change| driver.announce_policies(change));
+    }
 }
 
 /// Schedules new options for the queues of vhosts whose policies have changed, and for all queues
@@ -175,6 +183,20 @@ fn schedule_permission_checks<'a>(
             user: user.into(),
             vhost: vhost.into(),
         });
+    }
+}
+
+/// Schedules a check of the MQTT clients that a new ban or a changed trace can apply to.
+fn schedule_client_rules<'a>(driver: &mut impl Driver, changes: impl Iterator<Item = &'a Change>) {
+    for change in changes.filter(|it| it.row.kind == kind::PARAMETER) {
+        let key = ParameterKey::decode(&change.row.key).ok();
+        let hash = match key.and_then(Selector::of_key) {
+            None => continue,
+            Some((RuleKind::Ban, _)) if change.value.is_none() => continue,
+            Some((_, Selector::ClientId(id))) => Some(client_hash(id.as_bytes())),
+            Some(_) => None,
+        };
+        driver.note(NodeTask::ApplyClientRules(hash));
     }
 }
 

@@ -52,6 +52,7 @@ use crate::discards::Discard;
 use crate::dispatch::wills::WillReview;
 use crate::dispatch::work::{DirectReply, Ended, Item, Ticket};
 use crate::endpoint::event::{Deletion, Event};
+use crate::event_exchange::ChangedPolicies;
 use crate::ids::SessionId;
 use crate::operations::cleanups::Cleanup;
 use crate::shard::command::broadcast::CHUNK_QUEUES;
@@ -117,6 +118,10 @@ pub trait Driver {
     /// Schedules a task of the node.
     fn note(&mut self, task: NodeTask);
 
+    /// Keeps a change of policies, whose events the next [`NodeTask::Configure`] publishes. The
+    /// simulator does without these events.
+    fn announce_policies(&mut self, _change: ChangedPolicies) {}
+
     fn notice(&mut self, notice: Notice);
 }
 
@@ -137,6 +142,8 @@ pub enum NodeTask {
     CountConnections,
     /// Cancels the consumers that a user's changed permissions no longer allow.
     RecheckPermissions { user: Arc<str>, vhost: Arc<str> },
+    /// Applies changed bans and traces to the MQTT client whose id has this hash, or to all.
+    ApplyClientRules(Option<u64>),
 }
 
 impl NodeTask {

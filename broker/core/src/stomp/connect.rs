@@ -110,6 +110,8 @@ impl StompSession {
         };
         let vhost = vhost.unwrap_or_else(|| options.default_vhost.clone());
         self.client.introduce_vhost(&vhost, None);
+        let (ours, theirs) = intervals.unwrap_or_default();
+        self.client.note_heartbeat(ours.max(theirs) / 1000);
         self.connecting = Some(Box::new(Connecting {
             claimed,
             vhost,

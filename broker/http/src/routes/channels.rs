@@ -9,7 +9,9 @@ use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 use warren_broker_core::auth::identity::Privilege;
 use warren_broker_core::ids::QueueId;
+use warren_broker_core::interchange::table_to_json;
 use warren_broker_core::topology::Queue;
+use warren_protocol::Table;
 
 use super::connections::{ends, figures, find, named, visible};
 use crate::answer::{self, Answer, blocking};
@@ -293,8 +295,7 @@ pub(super) struct ConsumerRow {
     prefetch_count: u32,
     /// 0 if there is no timeout.
     consumer_timeout: u64,
-    /// Only the arguments that Warren supports.
-    arguments: serde_json::Map<String, Value>,
+    arguments: Value,
     progress: &'static str,
     messages_unacknowledged: u32,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -326,7 +327,11 @@ impl ConsumerRow {
             false => (consumer.timeout, consumer.prefetch),
         };
         let timeout = timeout.map(|it| ("x-consumer-timeout", json!(it)));
-        let arguments = priority.into_iter().chain(timeout);
+        let others = Table::from_raw(&consumer.arguments).to_field_table();
+        let mut arguments = table_to_json(&others.unwrap_or_default());
+        for (name, value) in priority.into_iter().chain(timeout) {
+            arguments[name] = value;
+        }
         let of_queue = || view.topology.options(queue).consumer_timeout;
         Self {
             consumer_tag: String::from_utf8_lossy(&consumer.tag).into_owned(),
@@ -355,9 +360,7 @@ impl ConsumerRow {
                 .map(u64::from)
                 .or_else(of_queue)
                 .unwrap_or(0),
-            arguments: arguments
-                .map(|(name, value)| (name.to_owned(), value))
-                .collect(),
+            arguments,
             progress: view.progress(of).name(),
             messages_unacknowledged: consumer.unacked,
             unsettled_seconds: of.unsettled_seconds(),

@@ -280,6 +280,10 @@ fn session(number: u32, links: &[(&Channel, &Link)], topology: &Topology) -> Val
             "delivery_count": link.delivery_count,
             "credit": link.credit,
         });
+        if link.windows.is_some() {
+            let limit = link.message_size_max.filter(|it| *it > 0);
+            row["max_message_size"] = limit.map_or_else(|| json!("unlimited"), |it| json!(it));
+        }
         if link.is_incoming {
             row["target_address"] = json!(link.address);
             row["unconfirmed_messages"] = json!(channel.unconfirmed);
@@ -295,12 +299,20 @@ fn session(number: u32, links: &[(&Channel, &Link)], topology: &Topology) -> Val
             outgoing.push(row);
         }
     }
-    json!({
+    let mut session = json!({
         "channel_number": number,
         "outgoing_unsettled_deliveries": links.iter().map(|it| it.0.unacked).sum::<u64>(),
         "incoming_links": incoming,
         "outgoing_links": outgoing,
-    })
+    });
+    if let Some(it) = links.first().and_then(|it| it.1.windows) {
+        session["handle_max"] = json!(it.handle_max);
+        session["next_incoming_id"] = json!(it.next_incoming_id);
+        session["incoming_window"] = json!(it.incoming_window);
+        session["next_outgoing_id"] = json!(it.next_outgoing_id);
+        session["remote_incoming_window"] = json!(it.remote_incoming_window);
+    }
+    session
 }
 
 /// The connection details that are shown for channels and exclusive queues.

@@ -1,5 +1,6 @@
 //! Routes that list queues, or show one queue, with statistics.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::http::StatusCode;
@@ -7,6 +8,7 @@ use serde::ser::SerializeMap;
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 use warren_broker_core::definitions::{OwnQueue, PolicyKind, QueueKind};
+use warren_broker_core::ids::QueueId;
 use warren_broker_core::interchange::table_to_json;
 use warren_broker_core::shard::stats::QueueLevels;
 use warren_broker_core::topology::{Queue, Vhost};
@@ -92,7 +94,9 @@ const REPLICA: Schema = Object("Replica", &[("Node Name", Text), ("Raft State", 
 pub(super) fn routes() -> Vec<Route> {
     let routes = [
         Route::get("/api/queues", Management, "Lists all queues", all).pages(&QUEUE),
-        Route::get("/api/queues/detailed", Management, "Alias of /api/queues", all).pages(&QUEUE),
+        Route::get("/api/queues/detailed", Management,
+            "Lists all queues, with the tags of their exclusive or single active consumers",
+            detailed).pages(&QUEUE),
         Route::get("/api/queues/{vhost}", Management,
             "Lists the queues in a vhost", all).pages(&QUEUE),
         Route::get("/api/queues/{vhost}/{name}", Management,
@@ -110,13 +114,30 @@ pub(super) fn routes() -> Vec<Route> {
 }
 
 async fn all(call: Call) -> Answer {
-    let figures = Figures::of(&call, ViewScope::QUEUES, Subject::Queues, None).await?;
+    list_queues(call, false).await
+}
+
+async fn detailed(call: Call) -> Answer {
+    list_queues(call, true).await
+}
+
+/// The tags of consumers need the connections of all nodes, so a list has them only on request.
+async fn list_queues(call: Call, is_detailed: bool) -> Answer {
+    let columns = call.option("columns");
+    let scope = ViewScope {
+        queues: true,
+        connections: columns.map_or(is_detailed, |it| it.contains("consumer_tag"))
+            && !call.flag("disable_stats"),
+    };
+    let has_tags = scope.connections;
+    let figures = Figures::of(&call, scope, Subject::Queues, None).await?;
     // Read the vhosts after that wait. An older snapshot would roll their queue indexes back.
     let mut vhosts = call.vhosts()?;
     let (broker, sort) = (Arc::clone(&call.broker), call.option("sort"));
     let mut levels = LENGTH_LEVELS.iter().chain(&LEVELS);
     let read = levels.find(|it| Some(it.0) == sort).map(|(_, read)| *read);
     list_chosen(&call, move |choice| {
+        let tags = has_tags.then(|| Arc::new(tags_by_queue(&figures.view)));
         let column = read.map(|read| figures.view.column(read));
         vhosts.sort_unstable_by(|a, b| a.name().cmp(b.name()));
         let listed = |vhost| {
@@ -130,6 +151,7 @@ async fn all(call: Call) -> Answer {
                 context: Arc::new((Arc::clone(&figures), vhost)),
                 index,
                 levels,
+                tags: tags.clone(),
             })
         };
         let vhosts: Vec<_> = vhosts.into_iter().map(listed).collect();
@@ -168,6 +190,7 @@ async fn one(call: Call) -> Answer {
         context: Arc::new((figures, vhost)),
         queue,
         is_detailed: true,
+        tags: None,
     };
     blocking(move || answer::object(&call, &row)).await?
 }
@@ -219,6 +242,48 @@ struct QueueRow {
     context: Context,
     queue: Arc<Queue>,
     is_detailed: bool,
+    /// A row of a list has them if the request has asked for them.
+    tags: Option<Tags>,
+}
+
+/// The tags of a queue's exclusive consumer and of its single active consumer.
+#[derive(Clone, Default)]
+struct Tags {
+    exclusive: Option<String>,
+    active: Option<String>,
+}
+
+impl Tags {
+    fn add(&mut self, view: &View, it: &ConsumerView<'_>) {
+        let tag = || String::from_utf8_lossy(&it.consumer.tag).into_owned();
+        if it.consumer.exclusive {
+            self.exclusive.get_or_insert_with(tag);
+        }
+        if it.queue.row.is_single_active() && view.is_active(it) {
+            self.active.get_or_insert_with(tag);
+        }
+    }
+
+    fn write<M: SerializeMap>(&self, map: &mut M) -> Result<(), M::Error> {
+        entries!(map,
+            "exclusive_consumer_tag" => self.exclusive,
+            "single_active_consumer_tag" => self.active,
+        );
+        Ok(())
+    }
+}
+
+fn tags_by_queue(view: &View) -> BTreeMap<QueueId, Tags> {
+    let mut all = BTreeMap::<QueueId, Tags>::new();
+    for (_, connection) in view.connections() {
+        let channels = connection.channels.iter();
+        for it in channels.flat_map(|channel| view.consumers_of(connection, channel)) {
+            if it.consumer.exclusive || it.queue.row.is_single_active() {
+                all.entry(it.queue.id()).or_default().add(view, &it);
+            }
+        }
+    }
+    all
 }
 
 /// The data that all listed queues of one vhost share.
@@ -227,6 +292,7 @@ struct Listed {
     index: Arc<QueueIndex>,
     /// If the list is sorted by a gauge: its value for each queue, in the order of the index.
     levels: Option<Vec<u64>>,
+    tags: Option<Arc<BTreeMap<QueueId, Tags>>>,
 }
 
 /// A queue during filtering and sorting. The queue itself is read only for uncommon sort fields.
@@ -255,6 +321,10 @@ impl Candidate<'_> {
             context: Arc::clone(&self.listed.context),
             queue: Arc::clone(&self.indexed().queue),
             is_detailed: false,
+            tags: self.listed.tags.as_ref().map(|tags| {
+                let found = tags.get(&self.indexed().id);
+                found.cloned().unwrap_or_default()
+            }),
         }
     }
 }
@@ -425,18 +495,17 @@ impl QueueRow {
     fn write_details<M: SerializeMap>(&self, map: &mut M) -> Result<(), M::Error> {
         let view = &self.figures().view;
         let consumers = view.consumers(&self.queue);
-        let tag = |it: &ConsumerView<'_>| String::from_utf8_lossy(&it.consumer.tag).into_owned();
-        let exclusive = consumers.iter().find(|it| it.consumer.exclusive);
-        let is_single = self.queue.row.is_single_active();
-        let active = consumers.iter().find(|it| is_single && view.is_active(it));
+        let mut tags = Tags::default();
+        for consumer in &consumers {
+            tags.add(view, consumer);
+        }
+        tags.write(map)?;
         let rows = consumers
             .iter()
             .map(|consumer| ConsumerRow::of(view, consumer));
         entries!(map,
             "consumer_details" => Vec::from_iter(rows),
             "discards" => QueueDiscards::of(view, self.queue.id()),
-            "exclusive_consumer_tag" => exclusive.map(tag),
-            "single_active_consumer_tag" => active.map(tag),
             "garbage_collection" => GarbageCollection::default(),
             "incoming" => [(); 0],
             "deliveries" => [(); 0],
@@ -488,6 +557,9 @@ impl Serialize for QueueRow {
             }
             None if figures.are_wanted => figures.write_past_of_queue(&mut map, &self.series())?,
             _ => {}
+        }
+        if let Some(tags) = &self.tags {
+            tags.write(&mut map)?;
         }
         if self.is_detailed && figures.are_wanted {
             self.write_details(&mut map)?;

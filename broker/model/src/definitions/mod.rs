@@ -13,9 +13,11 @@
 use warren_cluster_core::ids::ShardId;
 
 pub mod arguments;
+mod author;
 mod batching;
 mod binding;
 pub mod changes;
+mod client_rule;
 mod codec;
 mod connection;
 mod declare;
@@ -42,11 +44,13 @@ mod user;
 mod vhost;
 mod web_session;
 
+pub use author::{AUTHORS_SINCE, Author};
 pub use batching::StoreBatches;
 pub use batching::TRANSACTION_BYTES_MAX;
 pub(crate) use batching::TransactionBatcher;
 pub(crate) use binding::BindingFields;
 pub use binding::{BindingKey, canonical_arguments};
+pub use client_rule::{ClientFacts, ClientRule, RuleKind, Selector};
 pub use codec::RowError;
 pub use connection::ConnectionRow;
 pub use declare::{Bind, DeclareExchange, DeclareQueue, DestinationKind};
@@ -88,6 +92,8 @@ pub mod kind {
     pub const CONNECTION: u8 = 13;
     pub const WEB_SESSION: u8 = 14;
     pub const LINK_STATE: u8 = 15;
+    /// No such row is ever stored. See [`super::Author`].
+    pub const AUTHOR: u8 = 16;
 }
 
 /// The store that contains a row.

@@ -161,6 +161,16 @@ impl Principal {
         }
     }
 
+    /// The user, or RabbitMQ's name for its command line tools or for the node itself.
+    pub(crate) fn name_in_events(&self) -> &str {
+        match (&self.user, self.via) {
+            (Some(user), _) if self.key.is_none() => user,
+            // The holder of a certificate is not a user.
+            (_, Via::Grpc) => "rmq-cli",
+            _ => "rmq-internal",
+        }
+    }
+
     /// The user's name with its realm, which distinguishes it from users of other backends.
     pub(super) fn qualified_user(&self) -> Option<Arc<str>> {
         match (&self.realm, &self.user) {

@@ -35,6 +35,7 @@ pub mod lagging_queues;
 pub mod logins;
 pub(crate) mod node_tasks;
 pub mod operations;
+pub(crate) mod packet_traces;
 mod resources;
 mod session_options;
 pub mod sessions;
@@ -46,13 +47,14 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use warren_broker_core::auth::password;
 use warren_broker_core::client::SessionOptions;
 use warren_broker_core::dispatch::reply_address::ReplyAddress;
 use warren_broker_core::dispatch::work::{DirectReply, Ticket, Work};
 use warren_broker_core::endpoint::event::Event;
 use warren_broker_core::endpoint::{Env, ReplyDirectory};
+use warren_broker_core::event_exchange;
 use warren_broker_core::ids::SessionId;
 use warren_broker_core::node::{self, Destination, LaneInput};
 use warren_broker_core::shard::Shard;
@@ -82,6 +84,9 @@ use crate::exclusive_job::ExclusiveJob;
 use crate::metrics::Registry;
 use crate::ports::{Port, Service};
 use crate::traces::Traces;
+
+/// A search for MQTT clients can read all queues or bindings of a vhost.
+const MQTT_SEARCHES_AT_ONCE: usize = 4;
 
 /// A node's shared state. It is created before the lane opens, because it is the lane's sink.
 pub struct Broker {
@@ -117,6 +122,7 @@ pub struct Broker {
     /// Each queue uses one of these locks, chosen by its id.
     pub(crate) replay_locks: [tokio::sync::Mutex<()>; 31],
     pub(crate) backups: BackupState,
+    pub(crate) mqtt_searches: Semaphore,
 
     // Monitoring.
     statistics: Statistics,
@@ -125,6 +131,7 @@ pub struct Broker {
     registry: Registry,
     events: Events,
     audit: Arc<Audit>,
+    packet_traces: packet_traces::Buffers,
     /// Set at startup if spans are exported.
     pub traces: OnceLock<Arc<Traces>>,
 }
@@ -167,12 +174,14 @@ impl Broker {
             imports: Arc::default(),
             replay_locks: Default::default(),
             backups: BackupState::new(&config),
+            mqtt_searches: Semaphore::new(MQTT_SEARCHES_AT_ONCE),
             statistics,
             health: Monitor::default(),
             gauges,
             registry,
             events: Events::new(random()),
             audit,
+            packet_traces: packet_traces::Buffers::default(),
             traces: OnceLock::new(),
             config,
         }
@@ -300,7 +309,9 @@ impl Broker {
                         transaction, wait, ..
                     } = &mut input
                     {
-                        self.audit.watch(who(), &self.topology(), transaction, wait);
+                        let (who, topology) = (who(), self.topology());
+                        event_exchange::sign(&topology, transaction, who.name_in_events());
+                        self.audit.watch(who, &topology, transaction, wait);
                     }
                     inputs.push(input);
                 }

@@ -7,12 +7,14 @@
 //! Invariant: every queued item is eventually taken.
 
 use std::iter;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crossbeam::queue::SegQueue;
 use tokio::sync::Notify;
 use tokio::time::sleep;
+use warren_broker_core::event_exchange::WaitingPolicies;
 use warren_broker_core::node::NodeTask;
 
 /// How long non-urgent work waits, so that more can be batched with it.
@@ -24,6 +26,7 @@ const BATCH_MAX: usize = 1024;
 #[derive(Debug, Default)]
 pub(crate) struct NodeTasks {
     waiting: SegQueue<NodeTask>,
+    pub(crate) policies: Mutex<WaitingPolicies>,
     /// Signals urgent work.
     urgent: Notify,
     /// Signals any work that was queued since the last batch.

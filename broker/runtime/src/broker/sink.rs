@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering;
 
 use warren_broker_core::dispatch::work::Ticket;
 use warren_broker_core::endpoint::event::Event;
+use warren_broker_core::event_exchange::ChangedPolicies;
 use warren_broker_core::ids::SessionId;
 use warren_broker_core::node::{self, Driver, LaneInput, LaneOutputs, NODE, NodeTask, Notice};
 use warren_broker_core::operations::NodeIncarnation;
@@ -55,6 +56,10 @@ impl Driver for &Broker {
     /// The lane calls this during its step, so it cannot query the lane.
     fn leads_definitions(&self) -> bool {
         self.identity.leads_definitions()
+    }
+
+    fn announce_policies(&mut self, change: ChangedPolicies) {
+        lock(&self.node_tasks.policies).add(change);
     }
 
     fn wall_clock(&self) -> u64 {

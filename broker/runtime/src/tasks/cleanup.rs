@@ -7,11 +7,13 @@ use tokio::time::timeout_at;
 use warren_broker_core::dispatch::policy_updates::PolicyUpdates;
 use warren_broker_core::dispatch::work::Work;
 use warren_broker_core::endpoint::event::Event;
+use warren_broker_core::event_exchange::PolicyEvents;
 use warren_broker_core::node::{Driver as _, NODE, NodeTask};
 use warren_broker_core::operations::cleanups::Cleanups;
 
 use super::{incarnations, patterns};
 use crate::broker::Broker;
+use crate::lock::lock;
 
 /// How often a policy sweep checks whether the definitions are fresh again.
 const SWEEP_WAIT_MILLIS: u64 = 50;
@@ -20,9 +22,10 @@ const SWEEP_WAIT_MILLIS: u64 = 50;
 pub async fn serve(broker: Arc<Broker>) {
     let mut cleanups = Cleanups::default();
     let mut sweep = PolicyUpdates::default();
+    let mut policy_events = None;
     loop {
         let next = broker.node_tasks().wait();
-        let due = if sweep.is_busy() {
+        let due = if sweep.is_busy() || policy_events.is_some() {
             // The pause lets other work run.
             Some(broker.now().plus_millis(1))
         } else {
@@ -41,6 +44,7 @@ pub async fn serve(broker: Arc<Broker>) {
         let mut deletions = Vec::new();
         let mut rights = BTreeSet::new();
         let mut has_new_limit = false;
+        let mut ruled_clients = Vec::new();
         let mut changed_policies = BTreeSet::new();
         for it in broker.node_tasks().take() {
             match it {
@@ -53,6 +57,7 @@ pub async fn serve(broker: Arc<Broker>) {
                 NodeTask::Reconfigure(version) => sweep.repeat_from(version),
                 NodeTask::CloseSessions(deletion) => deletions.push(deletion),
                 NodeTask::CountConnections => has_new_limit = true,
+                NodeTask::ApplyClientRules(hash) => ruled_clients.push(hash),
                 NodeTask::RecheckPermissions { user, vhost } => {
                     rights.insert((user, vhost));
                 }
@@ -69,6 +74,11 @@ pub async fn serve(broker: Arc<Broker>) {
         if has_new_limit {
             broker.sessions().put_all(&Event::LimitAdded);
         }
+        if !ruled_clients.is_empty() {
+            let (sessions, event) = (broker.sessions(), Event::ClientRulesChanged);
+            sessions.put_to_mqtt_clients(&ruled_clients, &event);
+            broker.forget_deleted_traces();
+        }
         patterns::precompile(&broker, changed_policies).await;
         let mut work = Work::default();
         cleanups.work(now, &broker.topology(), &mut work);
@@ -76,6 +86,22 @@ pub async fn serve(broker: Arc<Broker>) {
         if (&*broker).definitions_are_fresh() {
             sweep.step(&broker.topology(), &mut work);
         }
+        policy_events = announce_policies(&broker, policy_events, &mut work);
         broker.submit(NODE, &mut work);
     }
+}
+
+/// Publishes some events about the policies of queues. Returns the change to continue with.
+fn announce_policies(
+    broker: &Broker,
+    current: Option<PolicyEvents>,
+    work: &mut Work,
+) -> Option<PolicyEvents> {
+    if let Some(mut events) = current
+        && events.step(&broker.topology(), broker.wall_clock(), work)
+    {
+        return Some(events);
+    }
+    let next = lock(&broker.node_tasks().policies).take_next();
+    next.map(PolicyEvents::new)
 }

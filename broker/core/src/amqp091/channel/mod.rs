@@ -340,7 +340,7 @@ impl Channel {
         conn.endpoint.settles.flush(cx.work);
         let number = self.number;
         conn.announce_consumers_gone(Some(number), cx);
-        conn.announce_channel("channel.closed", number, cx);
+        conn.announce_channel_closed(number, self.consumers.active, cx);
         conn.count_undelivered(Some(number));
         let holders = conn.endpoint.holders.of_channel(number);
         conn.endpoint

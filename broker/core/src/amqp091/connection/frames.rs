@@ -265,7 +265,7 @@ impl Session {
         let mut channel = Box::new(Channel::new(number, incarnation, &self.conn.options));
         channel.permit = permit;
         self.channels.set(number, ChannelSlot::Open(channel));
-        self.conn.announce_channel("channel.created", number, cx);
+        self.conn.announce_channel(number, cx);
         ChannelOpenOk.encode_frame(number, self.conn.out());
         Ok(())
     }

@@ -170,6 +170,7 @@ impl Session {
                 password: credentials.password.to_vec(),
             }),
         };
+        self.conn.note_mechanism(mechanism.name());
         self.log_in(proof, cx);
         Ok(())
     }

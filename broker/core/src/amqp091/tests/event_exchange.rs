@@ -1,6 +1,6 @@
 //! The events that are published to `amq.rabbitmq.event`.
 
-use warren_cluster_core::rows::Write;
+use warren_cluster_core::rows::{Transaction, Write};
 use warren_protocol::methods::{
     BasicCancel, ConnectionOpen, ConnectionTuneOk, ExchangeDeclare, QueueBind, QueueDelete,
 };
@@ -13,7 +13,7 @@ use super::revocation::change_password;
 use super::world::{World, short};
 use crate::amqp091::Session;
 use crate::client::TlsDetails;
-use crate::definitions::{ParameterKey, ParameterRow, UserKey, VhostKey, VhostRow};
+use crate::definitions::{Author, ParameterKey, ParameterRow, UserKey, VhostKey, VhostRow};
 use crate::protocol::Protocol;
 
 fn bind(world: &mut World, client: usize, key: &str) {
@@ -215,4 +215,53 @@ fn internal_queue_publishes_no_event() {
     world.queue("amq.held", 1);
     world.queue("q", 1);
     assert_eq!(told(&mut world, client, "name"), ["q"]);
+}
+
+#[test]
+fn event_names_the_author_of_its_own_transaction() {
+    let (mut world, client) = world(&[("events", FieldTable::new())]);
+    bind(&mut world, client, "parameter.set");
+    let put = |name| Write::Put {
+        row: ParameterKey::global(name).encode(),
+        value: ParameterRow::new("text").encode(),
+    };
+    let mut all = Transaction::default();
+    for (names, author) in [(["a", "b"], "ann"), (["c", "d"], ""), (["e", "f"], "bob")] {
+        let mut one = Transaction::default();
+        one.writes.extend(names.map(put));
+        if !author.is_empty() {
+            Author::sign(&mut one, author);
+        }
+        all.writes.append(&mut one.writes);
+    }
+    world.transact(&all);
+    let users = told(&mut world, client, "user_who_performed_action");
+    assert_eq!(users, ["ann", "ann", "unknown", "unknown", "bob", "bob"]);
+}
+
+#[test]
+fn login_event_has_the_mechanism() {
+    let (mut world, client) = world(&[("events", FieldTable::new())]);
+    bind(&mut world, client, "user.authentication.success");
+    world.connect();
+    assert_eq!(told(&mut world, client, "auth_mechanism"), ["PLAIN"]);
+}
+
+#[test]
+fn events_have_the_arguments_and_the_number_of_consumers() {
+    let (mut world, client) = world(&[("events", FieldTable::new()), ("q", FieldTable::new())]);
+    bind(&mut world, client, "consumer.created");
+    bind(&mut world, client, "channel.closed");
+    let other = world.connect();
+    let arguments = FieldTable::new().with("note", "text");
+    consume(&mut world, other, "q", &arguments);
+    world.disconnect(other);
+    let expected: [(_, FieldValue); 2] = [
+        ("arguments", arguments.into()),
+        ("consumer_count", 1_i64.into()),
+    ];
+    for (name, value) in expected {
+        let (headers, _) = get(&mut world, client, "events").expect("an event");
+        assert_eq!(headers.get(name), Some(&value));
+    }
 }

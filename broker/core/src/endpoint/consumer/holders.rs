@@ -222,6 +222,7 @@ impl HolderTable {
         for holding in self.holders.iter_mut().flatten() {
             let unreported = self.unreported.get_or_insert_default();
             unreported.add_deliveries(holding);
+            unreported.arguments = None;
         }
         *self = Self {
             last_number: self.last_number,

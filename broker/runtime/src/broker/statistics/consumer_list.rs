@@ -36,6 +36,9 @@ pub struct Consumer {
     /// It is 0 if it has none, and for a node before 0.4.0.
     #[prost(uint64, tag = "10")]
     pub unsettled_since: u64,
+    /// The encoded entries of a table with its arguments, except for the priority and the timeout.
+    #[prost(bytes = "bytes", tag = "11")]
+    pub arguments: Bytes,
 }
 
 #[derive(Clone, PartialEq, Message)]

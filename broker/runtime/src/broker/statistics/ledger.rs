@@ -24,8 +24,8 @@ use super::consumer_progress::stall_start;
 use super::history::{Figure, Pending, Series};
 use super::protocols::{ProtocolLabel, ProtocolTotals};
 use super::report::{
-    ById, Channel, Churn, Connection, Consumer, Counters, Link, SocketCounts, Target, Tls,
-    VhostTotals,
+    ById, Channel, Churn, Connection, Consumer, Counters, Link, SessionWindows, SocketCounts,
+    Target, Tls, VhostTotals,
 };
 use super::table::Table;
 
@@ -373,6 +373,7 @@ fn update_consumers(connection: &mut Connection, mut changes: Vec<ConsumerChange
                 prefetch: it.prefetch_count,
                 unacked: it.messages_unacknowledged,
                 timeout: it.timeout,
+                arguments: it.arguments,
                 unsettled_since: match it.messages_unacknowledged > 0 && !it.is_stalled {
                     true => now,
                     false => 0,
@@ -407,6 +408,14 @@ fn channel(info: &ChannelInfo, before: Option<Channel>, now: u64) -> Channel {
                 is_incoming: link.is_incoming,
                 delivery_count: link.delivery_count,
                 credit: link.credit,
+                message_size_max: link.message_size_max,
+                windows: Some(SessionWindows {
+                    handle_max: link.handle_max,
+                    next_incoming_id: link.next_incoming_id,
+                    incoming_window: link.incoming_window,
+                    next_outgoing_id: link.next_outgoing_id,
+                    remote_incoming_window: link.remote_incoming_window,
+                }),
                 no_credit_since: stall_start(is_stalled, earlier.map(|it| it.no_credit_since), now),
             })
         }),

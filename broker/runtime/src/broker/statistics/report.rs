@@ -724,6 +724,26 @@ pub struct Link {
     /// Since when the client has accepted no delivery, in seconds since 1970. 0 if it has credit.
     #[prost(uint64, tag = "8")]
     pub no_credit_since: u64,
+    #[prost(uint64, optional, tag = "9")]
+    pub message_size_max: Option<u64>,
+    /// `None` for a node before 0.5.0.
+    #[prost(message, optional, tag = "10")]
+    pub windows: Option<SessionWindows>,
+}
+
+/// The flow control of an AMQP 1.0 session.
+#[derive(Clone, Copy, PartialEq, Message)]
+pub struct SessionWindows {
+    #[prost(uint32, tag = "1")]
+    pub handle_max: u32,
+    #[prost(uint32, tag = "2")]
+    pub next_incoming_id: u32,
+    #[prost(uint32, tag = "3")]
+    pub incoming_window: u32,
+    #[prost(uint32, tag = "4")]
+    pub next_outgoing_id: u32,
+    #[prost(uint32, tag = "5")]
+    pub remote_incoming_window: u32,
 }
 
 impl Channel {

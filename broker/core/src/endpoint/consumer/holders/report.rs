@@ -4,6 +4,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use bytes::Bytes;
+use warren_protocol::Table;
+
 use super::{HolderState, HolderTable};
 use crate::endpoint::counters::{ConsumerChange, ConsumerInfo, Count, SessionCounters, Traffic};
 use crate::ids::QueueId;
@@ -11,6 +14,11 @@ use crate::ids::QueueId;
 /// The maximum number of holders per report, which takes about a millisecond of the connection's
 /// thread.
 pub(crate) const HOLDERS_PER_REPORT: usize = 2048;
+/// Statistics and events omit a consumer's arguments if they are larger.
+const ARGUMENTS_BYTES_MAX: usize = 1024;
+
+/// The encoded arguments of consumers, by holder number.
+type Arguments = BTreeMap<u32, Bytes>;
 
 /// A holder's messages since its last report, which is seconds ago.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -39,6 +47,8 @@ pub(super) struct Unreported {
     /// The changed consumers. Between reports, there is at most one entry per consumer that
     /// statistics list.
     consumers: Vec<ConsumerChange>,
+    /// The arguments that [`HolderState`] has no field for. Few consumers have any.
+    pub(super) arguments: Option<Box<Arguments>>,
 }
 
 impl Unreported {
@@ -54,6 +64,14 @@ impl Unreported {
     pub(super) fn add_removed(&mut self, holding: &mut HolderState) {
         holding.is_active = false;
         self.add(holding);
+        if let Some(arguments) = &mut self.arguments {
+            arguments.remove(&holding.number);
+        }
+    }
+
+    fn arguments(&self, number: u32) -> Bytes {
+        let found = self.arguments.as_ref().and_then(|it| it.get(&number));
+        found.cloned().unwrap_or_default()
     }
 
     fn add(&mut self, holding: &mut HolderState) {
@@ -68,6 +86,7 @@ impl Unreported {
         if before == current && (is_stalled || current.unwrap_or(0) == 0) {
             return;
         }
+        let arguments = self.arguments(holding.number);
         self.consumers.push(ConsumerChange {
             channel: holding.channel,
             number: holding.number,
@@ -78,6 +97,7 @@ impl Unreported {
                 exclusive: holding.exclusive,
                 priority: holding.priority,
                 timeout: holding.timeout,
+                arguments,
                 prefetch_count: holding.prefetch,
                 messages_unacknowledged: holding.outstanding,
                 is_stalled,
@@ -87,6 +107,26 @@ impl Unreported {
 }
 
 impl HolderTable {
+    /// Keeps a new consumer's arguments for statistics and events.
+    pub(crate) fn keep_arguments(&mut self, number: u32, arguments: Table<'_>) {
+        if arguments.is_empty() || arguments.as_bytes().len() > ARGUMENTS_BYTES_MAX {
+            return;
+        }
+        let mut others = arguments.to_field_table().unwrap_or_default();
+        others.remove("x-priority");
+        others.remove("x-consumer-timeout");
+        if !others.is_empty() {
+            let all = self.unreported().arguments.get_or_insert_default();
+            all.insert(number, others.to_bytes().into());
+        }
+    }
+
+    /// The entries of the table that [`Self::keep_arguments`] has kept.
+    pub(crate) fn arguments(&self, number: u32) -> Bytes {
+        let unreported = self.unreported.as_ref();
+        unreported.map_or_else(Bytes::new, |it| it.arguments(number))
+    }
+
     /// Reports changed consumers, and keeps their counts for [`Self::take_traffic`].
     pub(crate) fn report(&mut self, counters: &mut SessionCounters) {
         let Some(mut unreported) = self.unreported.take() else {
