@@ -65,15 +65,18 @@ const STREAMED_REQUESTS: [&str; 4] = [
     "/grpc.reflection.",
 ];
 /// The name prefixes of the calls that change nothing.
-const READ_ONLY_PREFIXES: [&str; 12] = [
+const READ_ONLY_PREFIXES: [&str; 15] = [
     "ClusterStatus",
     "Describe",
     "Diff",
     "GetAuthority",
+    "GetMqttClient",
     "GetOverview",
+    "GetRetained",
     "List",
     "Predict",
     "Preview",
+    "ReadMqttTrace",
     "Search",
     "Show",
     "Verify",

@@ -14,6 +14,7 @@ mod explain_access;
 mod links;
 mod lists;
 mod messages;
+mod mqtt;
 mod open_calls;
 mod parameters;
 mod policies;
@@ -50,7 +51,7 @@ pub use self::open_calls::with_deadline;
 const MESSAGE_BYTES_LIMIT: usize = 256 << 10;
 const CHUNK_BYTES_LIMIT: usize = 2 << 20;
 
-const SERVICES: [&str; 14] = [
+const SERVICES: [&str; 15] = [
     proto::administrators_server::SERVICE_NAME,
     proto::audit_server::SERVICE_NAME,
     proto::backup_server::SERVICE_NAME,
@@ -59,6 +60,7 @@ const SERVICES: [&str; 14] = [
     proto::diagnostics_server::SERVICE_NAME,
     proto::links_server::SERVICE_NAME,
     proto::messages_server::SERVICE_NAME,
+    proto::mqtt_server::SERVICE_NAME,
     proto::parameters_server::SERVICE_NAME,
     proto::policies_server::SERVICE_NAME,
     proto::queues_server::SERVICE_NAME,
@@ -127,6 +129,7 @@ pub fn routes(broker: &Arc<Broker>, backups: &Arc<Backups>) -> anyhow::Result<Ro
         .add_service(audit.max_decoding_message_size(MESSAGE_BYTES_LIMIT))
         .add_service(links::server(broker))
         .add_service(messages::server(broker))
+        .add_service(mqtt::server(broker))
         .add_service(statistics::server(broker))
         .add_service(health_server)
         .add_service(reflection);

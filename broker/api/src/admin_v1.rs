@@ -138,7 +138,7 @@ pub struct Mute {
     /// Absent if the mute applies to all vhosts.
     #[prost(string, optional, tag = "3")]
     pub vhost: ::core::option::Option<::prost::alloc::string::String>,
-    /// Absent if the mute applies to all objects.
+    /// Absent if the mute applies to all objects. For older clients, it repeats `name_pattern`.
     #[prost(string, optional, tag = "4")]
     pub name: ::core::option::Option<::prost::alloc::string::String>,
     #[prost(string, tag = "5")]
@@ -151,6 +151,9 @@ pub struct Mute {
     pub created_ms: u64,
     #[prost(uint64, optional, tag = "8")]
     pub expires_ms: ::core::option::Option<u64>,
+    /// A pattern for the objects' names, in which `*` matches any text.
+    #[prost(string, optional, tag = "9")]
+    pub name_pattern: ::core::option::Option<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreateMuteRequest {
@@ -167,6 +170,10 @@ pub struct CreateMuteRequest {
     /// Omit it for a mute that does not expire.
     #[prost(uint64, optional, tag = "5")]
     pub seconds: ::core::option::Option<u64>,
+    /// Mutes the objects whose names match. A `*` matches any text. A node before 0.5.0 ignores this
+    /// field, so repeat the pattern as `name` to keep such a node from muting all objects.
+    #[prost(string, optional, tag = "6")]
+    pub name_pattern: ::core::option::Option<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteMuteRequest {
@@ -2660,6 +2667,408 @@ pub struct Listener {
     #[prost(int64, optional, tag = "3")]
     pub certificate_expiry: ::core::option::Option<i64>,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListMqttClientsRequest {
+    #[prost(string, tag = "1")]
+    pub vhost: ::prost::alloc::string::String,
+    /// A pattern for the client id, in which `*` matches any text. Empty matches all.
+    #[prost(string, tag = "2")]
+    pub client_id: ::prost::alloc::string::String,
+    /// A topic or a topic filter. It selects the clients that subscribe to any topic that it matches.
+    #[prost(string, tag = "3")]
+    pub topic: ::prost::alloc::string::String,
+    /// Omit it for both connected clients and offline sessions.
+    #[prost(bool, optional, tag = "4")]
+    pub connected: ::core::option::Option<bool>,
+    /// The `next` of the previous page.
+    #[prost(string, tag = "5")]
+    pub after: ::prost::alloc::string::String,
+    /// The size of the page: 100 if it is 0, and at most 500.
+    #[prost(uint32, tag = "6")]
+    pub limit: u32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListMqttClientsResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub clients: ::prost::alloc::vec::Vec<MqttClient>,
+    /// Absent on the last page.
+    #[prost(string, optional, tag = "2")]
+    pub next: ::core::option::Option<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetMqttClientRequest {
+    #[prost(string, tag = "1")]
+    pub vhost: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub client_id: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct MqttClient {
+    #[prost(string, tag = "1")]
+    pub vhost: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub client_id: ::prost::alloc::string::String,
+    #[prost(bool, tag = "3")]
+    pub connected: bool,
+    /// The session comes from a definitions file or a migration, and its client has not connected yet.
+    #[prost(bool, tag = "4")]
+    pub imported: bool,
+    /// The seconds for which the session outlasts its connection. Absent if it never expires, or if
+    /// the session is imported and its queue has no `x-expires`.
+    #[prost(uint32, optional, tag = "5")]
+    pub expiry_seconds: ::core::option::Option<u32>,
+    /// When an offline session ends. Absent for an imported one.
+    #[prost(uint64, optional, tag = "6")]
+    pub expires_ms: ::core::option::Option<u64>,
+    /// The start of the current or the latest connection.
+    #[prost(uint64, optional, tag = "7")]
+    pub connected_ms: ::core::option::Option<u64>,
+    /// When the node last received data from a connected client. For an offline session, it is the
+    /// time at which the connection ended or the session was restored. Absent if it is unknown.
+    #[prost(uint64, optional, tag = "8")]
+    pub last_contact_ms: ::core::option::Option<u64>,
+    /// The node of the connection.
+    #[prost(string, optional, tag = "9")]
+    pub node: ::core::option::Option<::prost::alloc::string::String>,
+    /// Absent if the client is offline, or if its node has not reported the connection.
+    #[prost(message, optional, tag = "10")]
+    pub connection: ::core::option::Option<MqttConnection>,
+    /// The session's queue, which the first subscription creates.
+    #[prost(string, optional, tag = "11")]
+    pub queue: ::core::option::Option<::prost::alloc::string::String>,
+    /// The backlog. Absent if the queue's leader does not respond.
+    #[prost(uint64, optional, tag = "12")]
+    pub messages_ready: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "13")]
+    pub messages_unacknowledged: ::core::option::Option<u64>,
+    /// A list has the first 20 subscriptions of each client, and GetMqttClient has the first 4,096.
+    #[prost(message, repeated, tag = "14")]
+    pub subscriptions: ::prost::alloc::vec::Vec<MqttSubscription>,
+    #[prost(uint32, tag = "15")]
+    pub subscription_count: u32,
+    #[prost(message, optional, tag = "16")]
+    pub will: ::core::option::Option<MqttWill>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MqttConnection {
+    /// The name in the list of connections.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub user: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub peer_host: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "4")]
+    pub peer_port: u32,
+    /// For example `MQTT 5.0` or `Web MQTT 3.1.1`.
+    #[prost(string, tag = "5")]
+    pub protocol: ::prost::alloc::string::String,
+    #[prost(bool, tag = "6")]
+    pub tls: bool,
+    #[prost(uint32, tag = "7")]
+    pub keep_alive_seconds: u32,
+    /// As in the list of connections, for example `running` or `blocked`.
+    #[prost(string, tag = "8")]
+    pub state: ::prost::alloc::string::String,
+    /// The authentication backend's realm, which tells users of the same name apart.
+    #[prost(string, optional, tag = "9")]
+    pub realm: ::core::option::Option<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MqttSubscription {
+    #[prost(string, tag = "1")]
+    pub filter: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "2")]
+    pub qos: u32,
+    #[prost(bool, tag = "3")]
+    pub no_local: bool,
+    #[prost(bool, tag = "4")]
+    pub retain_as_published: bool,
+    #[prost(uint32, optional, tag = "5")]
+    pub identifier: ::core::option::Option<u32>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MqttWill {
+    #[prost(uint32, tag = "1")]
+    pub delay_seconds: u32,
+    /// When the will of an offline session is published.
+    #[prost(uint64, optional, tag = "2")]
+    pub due_ms: ::core::option::Option<u64>,
+    /// Absent if the caller may not read its topic, or if it could not be read in time.
+    #[prost(message, optional, tag = "3")]
+    pub content: ::core::option::Option<MqttContent>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MqttContent {
+    #[prost(string, tag = "1")]
+    pub topic: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "2")]
+    pub qos: u32,
+    #[prost(bool, tag = "3")]
+    pub retain: bool,
+    /// The start of the payload: 256 bytes in a list.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub payload: ::prost::bytes::Bytes,
+    /// The size of the whole payload.
+    #[prost(uint64, tag = "5")]
+    pub payload_bytes: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DisconnectMqttClientRequest {
+    #[prost(string, tag = "1")]
+    pub vhost: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub client_id: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DisconnectMqttClientResponse {
+    #[prost(bool, tag = "1")]
+    pub was_connected: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EndMqttSessionRequest {
+    #[prost(string, tag = "1")]
+    pub vhost: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub client_id: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EndMqttSessionResponse {
+    #[prost(bool, tag = "1")]
+    pub was_connected: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListRetainedRequest {
+    #[prost(string, tag = "1")]
+    pub vhost: ::prost::alloc::string::String,
+    /// A topic or a topic filter. Unlike `#`, an empty filter also matches topics that start with `$`.
+    #[prost(string, tag = "2")]
+    pub filter: ::prost::alloc::string::String,
+    /// The `next` of the previous page.
+    #[prost(string, tag = "3")]
+    pub after: ::prost::alloc::string::String,
+    /// The size of the page: 100 if it is 0, and at most 500.
+    #[prost(uint32, tag = "4")]
+    pub limit: u32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListRetainedResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub messages: ::prost::alloc::vec::Vec<RetainedMessage>,
+    /// Absent on the last page.
+    #[prost(string, optional, tag = "2")]
+    pub next: ::core::option::Option<::prost::alloc::string::String>,
+    /// The number of all retained messages of the vhost.
+    #[prost(uint64, tag = "3")]
+    pub total: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetRetainedRequest {
+    #[prost(string, tag = "1")]
+    pub vhost: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub topic: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RetainedMessage {
+    #[prost(string, tag = "1")]
+    pub vhost: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub topic: ::prost::alloc::string::String,
+    /// The size that counts towards the quota, including the topic and the properties.
+    #[prost(uint64, tag = "3")]
+    pub stored_bytes: u64,
+    #[prost(uint64, optional, tag = "4")]
+    pub expires_ms: ::core::option::Option<u64>,
+    /// A list omits it for a message above 64 KiB, and for one that could not be read in time.
+    #[prost(message, optional, tag = "5")]
+    pub content: ::core::option::Option<MqttContent>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteRetainedRequest {
+    #[prost(string, tag = "1")]
+    pub vhost: ::prost::alloc::string::String,
+    /// A topic or a topic filter. It must not be empty.
+    #[prost(string, tag = "2")]
+    pub filter: ::prost::alloc::string::String,
+    /// The `next` of the previous call.
+    #[prost(string, tag = "3")]
+    pub after: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteRetainedResponse {
+    #[prost(uint64, tag = "1")]
+    pub deleted: u64,
+    /// Absent if no matching message remains.
+    #[prost(string, optional, tag = "2")]
+    pub next: ::core::option::Option<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ImportRetainedRequest {
+    #[prost(string, tag = "1")]
+    pub vhost: ::prost::alloc::string::String,
+    /// Up to 1,000 messages in their AMQP form. An empty body deletes an imported value.
+    #[prost(message, repeated, tag = "2")]
+    pub messages: ::prost::alloc::vec::Vec<Message>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ImportRetainedResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MqttBan {
+    #[prost(string, tag = "1")]
+    pub vhost: ::prost::alloc::string::String,
+    /// `client-id`, `client-id-pattern`, `user` or `address`.
+    #[prost(string, tag = "2")]
+    pub r#type: ::prost::alloc::string::String,
+    /// In a pattern, `*` matches any text. An address can be a CIDR network.
+    #[prost(string, tag = "3")]
+    pub value: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub reason: ::prost::alloc::string::String,
+    /// The user or administrator that created it.
+    #[prost(string, tag = "5")]
+    pub user: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "6")]
+    pub created_ms: u64,
+    #[prost(uint64, tag = "7")]
+    pub expires_ms: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListMqttBansRequest {
+    #[prost(string, tag = "1")]
+    pub vhost: ::prost::alloc::string::String,
+    /// The `next` of the previous page, which has up to 1,000 bans.
+    #[prost(string, tag = "2")]
+    pub after: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListMqttBansResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub bans: ::prost::alloc::vec::Vec<MqttBan>,
+    /// Absent on the last page.
+    #[prost(string, optional, tag = "2")]
+    pub next: ::core::option::Option<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CreateMqttBanRequest {
+    #[prost(string, tag = "1")]
+    pub vhost: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub r#type: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub value: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub reason: ::prost::alloc::string::String,
+    /// One hour if it is absent, and at most 366 days.
+    #[prost(uint64, optional, tag = "5")]
+    pub seconds: ::core::option::Option<u64>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteMqttBanRequest {
+    #[prost(string, tag = "1")]
+    pub vhost: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub r#type: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub value: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteMqttBanResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MqttTrace {
+    #[prost(string, tag = "1")]
+    pub vhost: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub client_id: ::prost::alloc::string::String,
+    /// The user or administrator that started it.
+    #[prost(string, tag = "3")]
+    pub user: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "4")]
+    pub created_ms: u64,
+    #[prost(uint64, tag = "5")]
+    pub expires_ms: u64,
+    #[prost(bool, tag = "6")]
+    pub running: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListMqttTracesRequest {
+    #[prost(string, tag = "1")]
+    pub vhost: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListMqttTracesResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub traces: ::prost::alloc::vec::Vec<MqttTrace>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StartMqttTraceRequest {
+    #[prost(string, tag = "1")]
+    pub vhost: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub client_id: ::prost::alloc::string::String,
+    /// Five minutes if it is absent, and at most one hour.
+    #[prost(uint64, optional, tag = "3")]
+    pub seconds: ::core::option::Option<u64>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadMqttTraceRequest {
+    #[prost(string, tag = "1")]
+    pub vhost: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub client_id: ::prost::alloc::string::String,
+    /// The `cursor` of the previous response, to get only newer packets.
+    #[prost(string, tag = "3")]
+    pub cursor: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReadMqttTraceResponse {
+    #[prost(message, optional, tag = "1")]
+    pub trace: ::core::option::Option<MqttTrace>,
+    /// Ordered by time. A response has up to 1,000 packets.
+    #[prost(message, repeated, tag = "2")]
+    pub packets: ::prost::alloc::vec::Vec<MqttTracedPacket>,
+    #[prost(string, tag = "3")]
+    pub cursor: ::prost::alloc::string::String,
+    /// Further packets have been recorded already.
+    #[prost(bool, tag = "4")]
+    pub has_more: bool,
+    /// The packets since the request's cursor that were dropped, because a node's buffer was full.
+    #[prost(uint64, tag = "5")]
+    pub dropped: u64,
+    /// The nodes that did not respond. Their packets are missing.
+    #[prost(string, repeated, tag = "6")]
+    pub silent_nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MqttTracedPacket {
+    #[prost(uint64, tag = "1")]
+    pub time_ms: u64,
+    #[prost(string, tag = "2")]
+    pub node: ::prost::alloc::string::String,
+    /// The client's address and port, which tell its connections apart.
+    #[prost(string, tag = "3")]
+    pub peer: ::prost::alloc::string::String,
+    /// `in` from the client, `out` to the client, or `note` for the end of a connection.
+    #[prost(string, tag = "4")]
+    pub direction: ::prost::alloc::string::String,
+    /// For example `PUBLISH`, or `CLOSED` for a note.
+    #[prost(string, tag = "5")]
+    pub r#type: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "6")]
+    pub bytes: u64,
+    /// The packet's fields, without credentials, payloads and the values of user properties.
+    #[prost(string, tag = "7")]
+    pub details: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteMqttTraceRequest {
+    #[prost(string, tag = "1")]
+    pub vhost: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub client_id: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteMqttTraceResponse {}
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum NodeState {
@@ -11335,6 +11744,1114 @@ pub mod diagnostics_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
+/// Generated client implementations.
+pub mod mqtt_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value
+    )]
+    use tonic::codegen::http::Uri;
+    use tonic::codegen::*;
+    /// Manages the clients and the retained messages of MQTT. All times are milliseconds since 1970.
+    ///
+    /// A search that takes too long returns a short or empty page. Repeat the call with `after` set to
+    /// `next` until `next` is absent. A call fails with FAILED_PRECONDITION until all nodes run 0.5.0 or
+    /// later, and with UNAVAILABLE if a shard that holds MQTT state has no leader.
+    #[derive(Debug, Clone)]
+    pub struct MqttClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> MqttClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(inner: T, interceptor: F) -> MqttClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                    http::Request<tonic::body::Body>,
+                    Response = http::Response<
+                        <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                    >,
+                >,
+            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
+                Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            MqttClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Lists connected clients and offline sessions, ordered by client id.
+        pub async fn list_mqtt_clients(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListMqttClientsRequest>,
+        ) -> std::result::Result<tonic::Response<super::ListMqttClientsResponse>, tonic::Status>
+        {
+            self.inner.ready().await.map_err(|e| {
+                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
+            })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path =
+                http::uri::PathAndQuery::from_static("/warren.admin.v1.Mqtt/ListMqttClients");
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.admin.v1.Mqtt", "ListMqttClients"));
+            crate::erased::unary(&mut self.inner, req, path, codec).await
+        }
+        /// Returns one client. Fails with NOT_FOUND if it has no session.
+        pub async fn get_mqtt_client(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetMqttClientRequest>,
+        ) -> std::result::Result<tonic::Response<super::MqttClient>, tonic::Status> {
+            self.inner.ready().await.map_err(|e| {
+                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
+            })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/warren.admin.v1.Mqtt/GetMqttClient");
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.admin.v1.Mqtt", "GetMqttClient"));
+            crate::erased::unary(&mut self.inner, req, path, codec).await
+        }
+        /// Closes a client's connection, which publishes its will. A persistent session stays. Fails with
+        /// ABORTED if the client has reconnected during the call.
+        pub async fn disconnect_mqtt_client(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DisconnectMqttClientRequest>,
+        ) -> std::result::Result<tonic::Response<super::DisconnectMqttClientResponse>, tonic::Status>
+        {
+            self.inner.ready().await.map_err(|e| {
+                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
+            })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path =
+                http::uri::PathAndQuery::from_static("/warren.admin.v1.Mqtt/DisconnectMqttClient");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new(
+                "warren.admin.v1.Mqtt",
+                "DisconnectMqttClient",
+            ));
+            crate::erased::unary(&mut self.inner, req, path, codec).await
+        }
+        /// Like DisconnectMqttClient, but also deletes the session with its subscriptions and messages.
+        pub async fn end_mqtt_session(
+            &mut self,
+            request: impl tonic::IntoRequest<super::EndMqttSessionRequest>,
+        ) -> std::result::Result<tonic::Response<super::EndMqttSessionResponse>, tonic::Status>
+        {
+            self.inner.ready().await.map_err(|e| {
+                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
+            })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/warren.admin.v1.Mqtt/EndMqttSession");
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.admin.v1.Mqtt", "EndMqttSession"));
+            crate::erased::unary(&mut self.inner, req, path, codec).await
+        }
+        /// Lists retained messages, ordered by topic.
+        pub async fn list_retained(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListRetainedRequest>,
+        ) -> std::result::Result<tonic::Response<super::ListRetainedResponse>, tonic::Status>
+        {
+            self.inner.ready().await.map_err(|e| {
+                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
+            })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/warren.admin.v1.Mqtt/ListRetained");
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.admin.v1.Mqtt", "ListRetained"));
+            crate::erased::unary(&mut self.inner, req, path, codec).await
+        }
+        /// Returns a topic's retained message with up to 1 MiB of its payload, or fails with NOT_FOUND.
+        pub async fn get_retained(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetRetainedRequest>,
+        ) -> std::result::Result<tonic::Response<super::RetainedMessage>, tonic::Status> {
+            self.inner.ready().await.map_err(|e| {
+                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
+            })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/warren.admin.v1.Mqtt/GetRetained");
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.admin.v1.Mqtt", "GetRetained"));
+            crate::erased::unary(&mut self.inner, req, path, codec).await
+        }
+        /// Deletes the retained messages that match a filter. Subscribers are not notified.
+        pub async fn delete_retained(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DeleteRetainedRequest>,
+        ) -> std::result::Result<tonic::Response<super::DeleteRetainedResponse>, tonic::Status>
+        {
+            self.inner.ready().await.map_err(|e| {
+                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
+            })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/warren.admin.v1.Mqtt/DeleteRetained");
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.admin.v1.Mqtt", "DeleteRetained"));
+            crate::erased::unary(&mut self.inner, req, path, codec).await
+        }
+        /// Stores retained messages of another cluster, for `warren migrate`. Like restored ones, they go
+        /// only to connected subscribers, and spare the values that clients have published in this cluster.
+        pub async fn import_retained(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ImportRetainedRequest>,
+        ) -> std::result::Result<tonic::Response<super::ImportRetainedResponse>, tonic::Status>
+        {
+            self.inner.ready().await.map_err(|e| {
+                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
+            })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/warren.admin.v1.Mqtt/ImportRetained");
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.admin.v1.Mqtt", "ImportRetained"));
+            crate::erased::unary(&mut self.inner, req, path, codec).await
+        }
+        /// Lists the bans that have not expired.
+        pub async fn list_mqtt_bans(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListMqttBansRequest>,
+        ) -> std::result::Result<tonic::Response<super::ListMqttBansResponse>, tonic::Status>
+        {
+            self.inner.ready().await.map_err(|e| {
+                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
+            })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/warren.admin.v1.Mqtt/ListMqttBans");
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.admin.v1.Mqtt", "ListMqttBans"));
+            crate::erased::unary(&mut self.inner, req, path, codec).await
+        }
+        /// Disconnects the matching clients, and refuses them for a time. It replaces a ban with the same
+        /// type and value.
+        pub async fn create_mqtt_ban(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CreateMqttBanRequest>,
+        ) -> std::result::Result<tonic::Response<super::MqttBan>, tonic::Status> {
+            self.inner.ready().await.map_err(|e| {
+                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
+            })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/warren.admin.v1.Mqtt/CreateMqttBan");
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.admin.v1.Mqtt", "CreateMqttBan"));
+            crate::erased::unary(&mut self.inner, req, path, codec).await
+        }
+        /// Lifts a ban. Fails with NOT_FOUND if it does not exist.
+        pub async fn delete_mqtt_ban(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DeleteMqttBanRequest>,
+        ) -> std::result::Result<tonic::Response<super::DeleteMqttBanResponse>, tonic::Status>
+        {
+            self.inner.ready().await.map_err(|e| {
+                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
+            })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/warren.admin.v1.Mqtt/DeleteMqttBan");
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.admin.v1.Mqtt", "DeleteMqttBan"));
+            crate::erased::unary(&mut self.inner, req, path, codec).await
+        }
+        /// Lists the running and the finished traces.
+        pub async fn list_mqtt_traces(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListMqttTracesRequest>,
+        ) -> std::result::Result<tonic::Response<super::ListMqttTracesResponse>, tonic::Status>
+        {
+            self.inner.ready().await.map_err(|e| {
+                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
+            })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/warren.admin.v1.Mqtt/ListMqttTraces");
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.admin.v1.Mqtt", "ListMqttTraces"));
+            crate::erased::unary(&mut self.inner, req, path, codec).await
+        }
+        /// Records the packets of a client id on all nodes, also after reconnects. It replaces an earlier
+        /// trace of that client id.
+        pub async fn start_mqtt_trace(
+            &mut self,
+            request: impl tonic::IntoRequest<super::StartMqttTraceRequest>,
+        ) -> std::result::Result<tonic::Response<super::MqttTrace>, tonic::Status> {
+            self.inner.ready().await.map_err(|e| {
+                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
+            })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/warren.admin.v1.Mqtt/StartMqttTrace");
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.admin.v1.Mqtt", "StartMqttTrace"));
+            crate::erased::unary(&mut self.inner, req, path, codec).await
+        }
+        /// Returns the packets of a trace. Fails with NOT_FOUND if the trace does not exist.
+        pub async fn read_mqtt_trace(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReadMqttTraceRequest>,
+        ) -> std::result::Result<tonic::Response<super::ReadMqttTraceResponse>, tonic::Status>
+        {
+            self.inner.ready().await.map_err(|e| {
+                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
+            })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/warren.admin.v1.Mqtt/ReadMqttTrace");
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.admin.v1.Mqtt", "ReadMqttTrace"));
+            crate::erased::unary(&mut self.inner, req, path, codec).await
+        }
+        /// Stops a trace, and deletes its packets. Fails with NOT_FOUND if the trace does not exist.
+        pub async fn delete_mqtt_trace(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DeleteMqttTraceRequest>,
+        ) -> std::result::Result<tonic::Response<super::DeleteMqttTraceResponse>, tonic::Status>
+        {
+            self.inner.ready().await.map_err(|e| {
+                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
+            })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path =
+                http::uri::PathAndQuery::from_static("/warren.admin.v1.Mqtt/DeleteMqttTrace");
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.admin.v1.Mqtt", "DeleteMqttTrace"));
+            crate::erased::unary(&mut self.inner, req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod mqtt_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with MqttServer.
+    #[async_trait]
+    pub trait Mqtt: std::marker::Send + std::marker::Sync + 'static {
+        /// Lists connected clients and offline sessions, ordered by client id.
+        async fn list_mqtt_clients(
+            &self,
+            request: tonic::Request<super::ListMqttClientsRequest>,
+        ) -> std::result::Result<tonic::Response<super::ListMqttClientsResponse>, tonic::Status>;
+        /// Returns one client. Fails with NOT_FOUND if it has no session.
+        async fn get_mqtt_client(
+            &self,
+            request: tonic::Request<super::GetMqttClientRequest>,
+        ) -> std::result::Result<tonic::Response<super::MqttClient>, tonic::Status>;
+        /// Closes a client's connection, which publishes its will. A persistent session stays. Fails with
+        /// ABORTED if the client has reconnected during the call.
+        async fn disconnect_mqtt_client(
+            &self,
+            request: tonic::Request<super::DisconnectMqttClientRequest>,
+        ) -> std::result::Result<tonic::Response<super::DisconnectMqttClientResponse>, tonic::Status>;
+        /// Like DisconnectMqttClient, but also deletes the session with its subscriptions and messages.
+        async fn end_mqtt_session(
+            &self,
+            request: tonic::Request<super::EndMqttSessionRequest>,
+        ) -> std::result::Result<tonic::Response<super::EndMqttSessionResponse>, tonic::Status>;
+        /// Lists retained messages, ordered by topic.
+        async fn list_retained(
+            &self,
+            request: tonic::Request<super::ListRetainedRequest>,
+        ) -> std::result::Result<tonic::Response<super::ListRetainedResponse>, tonic::Status>;
+        /// Returns a topic's retained message with up to 1 MiB of its payload, or fails with NOT_FOUND.
+        async fn get_retained(
+            &self,
+            request: tonic::Request<super::GetRetainedRequest>,
+        ) -> std::result::Result<tonic::Response<super::RetainedMessage>, tonic::Status>;
+        /// Deletes the retained messages that match a filter. Subscribers are not notified.
+        async fn delete_retained(
+            &self,
+            request: tonic::Request<super::DeleteRetainedRequest>,
+        ) -> std::result::Result<tonic::Response<super::DeleteRetainedResponse>, tonic::Status>;
+        /// Stores retained messages of another cluster, for `warren migrate`. Like restored ones, they go
+        /// only to connected subscribers, and spare the values that clients have published in this cluster.
+        async fn import_retained(
+            &self,
+            request: tonic::Request<super::ImportRetainedRequest>,
+        ) -> std::result::Result<tonic::Response<super::ImportRetainedResponse>, tonic::Status>;
+        /// Lists the bans that have not expired.
+        async fn list_mqtt_bans(
+            &self,
+            request: tonic::Request<super::ListMqttBansRequest>,
+        ) -> std::result::Result<tonic::Response<super::ListMqttBansResponse>, tonic::Status>;
+        /// Disconnects the matching clients, and refuses them for a time. It replaces a ban with the same
+        /// type and value.
+        async fn create_mqtt_ban(
+            &self,
+            request: tonic::Request<super::CreateMqttBanRequest>,
+        ) -> std::result::Result<tonic::Response<super::MqttBan>, tonic::Status>;
+        /// Lifts a ban. Fails with NOT_FOUND if it does not exist.
+        async fn delete_mqtt_ban(
+            &self,
+            request: tonic::Request<super::DeleteMqttBanRequest>,
+        ) -> std::result::Result<tonic::Response<super::DeleteMqttBanResponse>, tonic::Status>;
+        /// Lists the running and the finished traces.
+        async fn list_mqtt_traces(
+            &self,
+            request: tonic::Request<super::ListMqttTracesRequest>,
+        ) -> std::result::Result<tonic::Response<super::ListMqttTracesResponse>, tonic::Status>;
+        /// Records the packets of a client id on all nodes, also after reconnects. It replaces an earlier
+        /// trace of that client id.
+        async fn start_mqtt_trace(
+            &self,
+            request: tonic::Request<super::StartMqttTraceRequest>,
+        ) -> std::result::Result<tonic::Response<super::MqttTrace>, tonic::Status>;
+        /// Returns the packets of a trace. Fails with NOT_FOUND if the trace does not exist.
+        async fn read_mqtt_trace(
+            &self,
+            request: tonic::Request<super::ReadMqttTraceRequest>,
+        ) -> std::result::Result<tonic::Response<super::ReadMqttTraceResponse>, tonic::Status>;
+        /// Stops a trace, and deletes its packets. Fails with NOT_FOUND if the trace does not exist.
+        async fn delete_mqtt_trace(
+            &self,
+            request: tonic::Request<super::DeleteMqttTraceRequest>,
+        ) -> std::result::Result<tonic::Response<super::DeleteMqttTraceResponse>, tonic::Status>;
+    }
+    /// Manages the clients and the retained messages of MQTT. All times are milliseconds since 1970.
+    ///
+    /// A search that takes too long returns a short or empty page. Repeat the call with `after` set to
+    /// `next` until `next` is absent. A call fails with FAILED_PRECONDITION until all nodes run 0.5.0 or
+    /// later, and with UNAVAILABLE if a shard that holds MQTT state has no leader.
+    #[derive(Debug)]
+    pub struct MqttServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> MqttServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(inner: T, interceptor: F) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for MqttServer<T>
+    where
+        T: Mqtt,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/warren.admin.v1.Mqtt/ListMqttClients" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListMqttClientsSvc<T: Mqtt>(pub Arc<T>);
+                    impl<T: Mqtt> tonic::server::UnaryService<super::ListMqttClientsRequest> for ListMqttClientsSvc<T> {
+                        type Response = super::ListMqttClientsResponse;
+                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListMqttClientsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Mqtt>::list_mqtt_clients(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListMqttClientsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = crate::erased::Server::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.admin.v1.Mqtt/GetMqttClient" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetMqttClientSvc<T: Mqtt>(pub Arc<T>);
+                    impl<T: Mqtt> tonic::server::UnaryService<super::GetMqttClientRequest> for GetMqttClientSvc<T> {
+                        type Response = super::MqttClient;
+                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetMqttClientRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut =
+                                async move { <T as Mqtt>::get_mqtt_client(&inner, request).await };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetMqttClientSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = crate::erased::Server::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.admin.v1.Mqtt/DisconnectMqttClient" => {
+                    #[allow(non_camel_case_types)]
+                    struct DisconnectMqttClientSvc<T: Mqtt>(pub Arc<T>);
+                    impl<T: Mqtt> tonic::server::UnaryService<super::DisconnectMqttClientRequest>
+                        for DisconnectMqttClientSvc<T>
+                    {
+                        type Response = super::DisconnectMqttClientResponse;
+                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::DisconnectMqttClientRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Mqtt>::disconnect_mqtt_client(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DisconnectMqttClientSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = crate::erased::Server::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.admin.v1.Mqtt/EndMqttSession" => {
+                    #[allow(non_camel_case_types)]
+                    struct EndMqttSessionSvc<T: Mqtt>(pub Arc<T>);
+                    impl<T: Mqtt> tonic::server::UnaryService<super::EndMqttSessionRequest> for EndMqttSessionSvc<T> {
+                        type Response = super::EndMqttSessionResponse;
+                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::EndMqttSessionRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut =
+                                async move { <T as Mqtt>::end_mqtt_session(&inner, request).await };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = EndMqttSessionSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = crate::erased::Server::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.admin.v1.Mqtt/ListRetained" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListRetainedSvc<T: Mqtt>(pub Arc<T>);
+                    impl<T: Mqtt> tonic::server::UnaryService<super::ListRetainedRequest> for ListRetainedSvc<T> {
+                        type Response = super::ListRetainedResponse;
+                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListRetainedRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut =
+                                async move { <T as Mqtt>::list_retained(&inner, request).await };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListRetainedSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = crate::erased::Server::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.admin.v1.Mqtt/GetRetained" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetRetainedSvc<T: Mqtt>(pub Arc<T>);
+                    impl<T: Mqtt> tonic::server::UnaryService<super::GetRetainedRequest> for GetRetainedSvc<T> {
+                        type Response = super::RetainedMessage;
+                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetRetainedRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut =
+                                async move { <T as Mqtt>::get_retained(&inner, request).await };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetRetainedSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = crate::erased::Server::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.admin.v1.Mqtt/DeleteRetained" => {
+                    #[allow(non_camel_case_types)]
+                    struct DeleteRetainedSvc<T: Mqtt>(pub Arc<T>);
+                    impl<T: Mqtt> tonic::server::UnaryService<super::DeleteRetainedRequest> for DeleteRetainedSvc<T> {
+                        type Response = super::DeleteRetainedResponse;
+                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::DeleteRetainedRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut =
+                                async move { <T as Mqtt>::delete_retained(&inner, request).await };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DeleteRetainedSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = crate::erased::Server::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.admin.v1.Mqtt/ImportRetained" => {
+                    #[allow(non_camel_case_types)]
+                    struct ImportRetainedSvc<T: Mqtt>(pub Arc<T>);
+                    impl<T: Mqtt> tonic::server::UnaryService<super::ImportRetainedRequest> for ImportRetainedSvc<T> {
+                        type Response = super::ImportRetainedResponse;
+                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ImportRetainedRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut =
+                                async move { <T as Mqtt>::import_retained(&inner, request).await };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ImportRetainedSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = crate::erased::Server::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.admin.v1.Mqtt/ListMqttBans" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListMqttBansSvc<T: Mqtt>(pub Arc<T>);
+                    impl<T: Mqtt> tonic::server::UnaryService<super::ListMqttBansRequest> for ListMqttBansSvc<T> {
+                        type Response = super::ListMqttBansResponse;
+                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListMqttBansRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut =
+                                async move { <T as Mqtt>::list_mqtt_bans(&inner, request).await };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListMqttBansSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = crate::erased::Server::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.admin.v1.Mqtt/CreateMqttBan" => {
+                    #[allow(non_camel_case_types)]
+                    struct CreateMqttBanSvc<T: Mqtt>(pub Arc<T>);
+                    impl<T: Mqtt> tonic::server::UnaryService<super::CreateMqttBanRequest> for CreateMqttBanSvc<T> {
+                        type Response = super::MqttBan;
+                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CreateMqttBanRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut =
+                                async move { <T as Mqtt>::create_mqtt_ban(&inner, request).await };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CreateMqttBanSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = crate::erased::Server::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.admin.v1.Mqtt/DeleteMqttBan" => {
+                    #[allow(non_camel_case_types)]
+                    struct DeleteMqttBanSvc<T: Mqtt>(pub Arc<T>);
+                    impl<T: Mqtt> tonic::server::UnaryService<super::DeleteMqttBanRequest> for DeleteMqttBanSvc<T> {
+                        type Response = super::DeleteMqttBanResponse;
+                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::DeleteMqttBanRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut =
+                                async move { <T as Mqtt>::delete_mqtt_ban(&inner, request).await };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DeleteMqttBanSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = crate::erased::Server::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.admin.v1.Mqtt/ListMqttTraces" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListMqttTracesSvc<T: Mqtt>(pub Arc<T>);
+                    impl<T: Mqtt> tonic::server::UnaryService<super::ListMqttTracesRequest> for ListMqttTracesSvc<T> {
+                        type Response = super::ListMqttTracesResponse;
+                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListMqttTracesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut =
+                                async move { <T as Mqtt>::list_mqtt_traces(&inner, request).await };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListMqttTracesSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = crate::erased::Server::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.admin.v1.Mqtt/StartMqttTrace" => {
+                    #[allow(non_camel_case_types)]
+                    struct StartMqttTraceSvc<T: Mqtt>(pub Arc<T>);
+                    impl<T: Mqtt> tonic::server::UnaryService<super::StartMqttTraceRequest> for StartMqttTraceSvc<T> {
+                        type Response = super::MqttTrace;
+                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::StartMqttTraceRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut =
+                                async move { <T as Mqtt>::start_mqtt_trace(&inner, request).await };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = StartMqttTraceSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = crate::erased::Server::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.admin.v1.Mqtt/ReadMqttTrace" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReadMqttTraceSvc<T: Mqtt>(pub Arc<T>);
+                    impl<T: Mqtt> tonic::server::UnaryService<super::ReadMqttTraceRequest> for ReadMqttTraceSvc<T> {
+                        type Response = super::ReadMqttTraceResponse;
+                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReadMqttTraceRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut =
+                                async move { <T as Mqtt>::read_mqtt_trace(&inner, request).await };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReadMqttTraceSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = crate::erased::Server::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.admin.v1.Mqtt/DeleteMqttTrace" => {
+                    #[allow(non_camel_case_types)]
+                    struct DeleteMqttTraceSvc<T: Mqtt>(pub Arc<T>);
+                    impl<T: Mqtt> tonic::server::UnaryService<super::DeleteMqttTraceRequest> for DeleteMqttTraceSvc<T> {
+                        type Response = super::DeleteMqttTraceResponse;
+                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::DeleteMqttTraceRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Mqtt>::delete_mqtt_trace(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DeleteMqttTraceSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = crate::erased::Server::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => Box::pin(async move {
+                    let mut response = http::Response::new(tonic::body::Body::default());
+                    let headers = response.headers_mut();
+                    headers.insert(
+                        tonic::Status::GRPC_STATUS,
+                        (tonic::Code::Unimplemented as i32).into(),
+                    );
+                    headers.insert(
+                        http::header::CONTENT_TYPE,
+                        tonic::metadata::GRPC_CONTENT_TYPE,
+                    );
+                    Ok(response)
+                }),
+            }
+        }
+    }
+    impl<T> Clone for MqttServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "warren.admin.v1.Mqtt";
+    impl<T> tonic::server::NamedService for MqttServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
 impl ::core::fmt::Debug for CreateJoinTokenResponse {
     fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
         f.debug_struct("CreateJoinTokenResponse")
@@ -11359,4 +12876,4 @@ impl ::core::fmt::Debug for ExplainAccessRequest {
     }
 }
 /// The encoded descriptors of the file, for reflection.
-pub const DESCRIPTORS: &[u8] = b"\n\xf1\xac\x02\n\x1bwarren/admin/v1/admin.proto\x12\x0fwarren.admin.v1\"M\n\x14ResizeClusterRequest\x12\x14\n\x05nodes\x18\x01 \x01(\rR\x05nodes\x12\x1f\n\x0bshrink_only\x18\x02 \x01(\x08R\nshrinkOnly\"G\n\x15ResizeClusterResponse\x12\x1a\n\x08finished\x18\x01 \x01(\x08R\x08finished\x12\x12\n\x04text\x18\x02 \x01(\tR\x04text\"\x16\n\x14ClusterStatusRequest\"\x97\x04\n\x15ClusterStatusResponse\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x0e\n\x02id\x18\x02 \x01(\tR\x02id\x12\x18\n\x07version\x18\x03 \x01(\rR\x07version\x12\x16\n\x06shards\x18\x04 \x01(\rR\x06shards\x12\x1f\n\x0banswered_by\x18\x05 \x01(\x04R\nansweredBy\x121\n\x05nodes\x18\x06 \x03(\x0b2\x1b.warren.admin.v1.NodeStatusR\x05nodes\x12%\n\x0eshards_settled\x18\x07 \x01(\rR\rshardsSettled\x12#\n\rshards_moving\x18\x08 \x01(\rR\x0cshardsMoving\x122\n\x15shards_without_leader\x18\t \x01(\rR\x13shardsWithoutLeader\x12\'\n\x0fshards_degraded\x18\n \x01(\rR\x0eshardsDegraded\x12\x18\n\x07settled\x18\x0b \x01(\x08R\x07settled\x12#\n\rconfirm_disks\x18\x0c \x01(\rR\x0cconfirmDisks\x124\n\x08problems\x18\r \x03(\x0b2\x18.warren.admin.v1.ProblemR\x08problems\x126\n\x06health\x18\x0e \x01(\x0b2\x1e.warren.admin.v1.ClusterHealthR\x06health\"\xd0\x03\n\rClusterHealth\x12\x16\n\x06status\x18\x01 \x01(\tR\x06status\x12)\n\x10shards_available\x18\x02 \x01(\rR\x0fshardsAvailable\x12C\n\x1eshards_with_reduced_redundancy\x18\x03 \x01(\rR\x1bshardsWithReducedRedundancy\x12\'\n\x0fshards_changing\x18\x04 \x01(\rR\x0eshardsChanging\x12-\n\x12shards_unavailable\x18\x05 \x01(\rR\x11shardsUnavailable\x124\n\x08problems\x18\x06 \x03(\x0b2\x18.warren.admin.v1.ProblemR\x08problems\x12\x18\n\x07omitted\x18\x07 \x01(\x04R\x07omitted\x122\n\x07changes\x18\x08 \x03(\x0b2\x18.warren.admin.v1.ProblemR\x07changes\x12.\n\x05muted\x18\t \x03(\x0b2\x18.warren.admin.v1.ProblemR\x05muted\x12+\n\x05mutes\x18\n \x03(\x0b2\x15.warren.admin.v1.MuteR\x05mutes\"\xf9\x02\n\x07Problem\x12\x12\n\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n\x04node\x18\x02 \x01(\x04R\x04node\x12\x16\n\x06shards\x18\x03 \x03(\rR\x06shards\x12\x12\n\x04text\x18\x04 \x01(\tR\x04text\x12\x1a\n\x08severity\x18\x05 \x01(\tR\x08severity\x12\x16\n\x06impact\x18\x06 \x01(\tR\x06impact\x12\x14\n\x05title\x18\x07 \x01(\tR\x05title\x12\x16\n\x06object\x18\x08 \x01(\tR\x06object\x12\x19\n\x05vhost\x18\t \x01(\tH\x00R\x05vhost\x88\x01\x01\x12\x17\n\x04name\x18\n \x01(\tH\x01R\x04name\x88\x01\x01\x12\x14\n\x05cause\x18\x0b \x01(\tR\x05cause\x12\x16\n\x06remedy\x18\x0c \x01(\tR\x06remedy\x12\x19\n\x08since_ms\x18\r \x01(\x04R\x07sinceMs\x12\x1c\n\x07mute_id\x18\x0e \x01(\tH\x02R\x06muteId\x88\x01\x01B\x08\n\x06_vhostB\x07\n\x05_nameB\n\n\x08_mute_id\"\xef\x01\n\x04Mute\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n\x04kind\x18\x02 \x01(\tR\x04kind\x12\x19\n\x05vhost\x18\x03 \x01(\tH\x00R\x05vhost\x88\x01\x01\x12\x17\n\x04name\x18\x04 \x01(\tH\x01R\x04name\x88\x01\x01\x12\x16\n\x06reason\x18\x05 \x01(\tR\x06reason\x12\x12\n\x04user\x18\x06 \x01(\tR\x04user\x12\x1d\n\ncreated_ms\x18\x07 \x01(\x04R\tcreatedMs\x12\"\n\nexpires_ms\x18\x08 \x01(\x04H\x02R\texpiresMs\x88\x01\x01B\x08\n\x06_vhostB\x07\n\x05_nameB\r\n\x0b_expires_ms\"\xb1\x01\n\x11CreateMuteRequest\x12\x12\n\x04kind\x18\x01 \x01(\tR\x04kind\x12\x19\n\x05vhost\x18\x02 \x01(\tH\x00R\x05vhost\x88\x01\x01\x12\x17\n\x04name\x18\x03 \x01(\tH\x01R\x04name\x88\x01\x01\x12\x16\n\x06reason\x18\x04 \x01(\tR\x06reason\x12\x1d\n\x07seconds\x18\x05 \x01(\x04H\x02R\x07seconds\x88\x01\x01B\x08\n\x06_vhostB\x07\n\x05_nameB\n\n\x08_seconds\"#\n\x11DeleteMuteRequest\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\"\x14\n\x12DeleteMuteResponse\"\x82\x04\n\nNodeStatus\x12\x0e\n\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n\x04zone\x18\x03 \x01(\tR\x04zone\x120\n\x05state\x18\x04 \x01(\x0e2\x1a.warren.admin.v1.NodeStateR\x05state\x12\x1c\n\treachable\x18\x05 \x01(\x08R\treachable\x12\x1c\n\taddresses\x18\x06 \x03(\tR\taddresses\x12\x12\n\x04amqp\x18\x07 \x03(\tR\x04amqp\x12\x12\n\x04http\x18\x08 \x03(\tR\x04http\x12\x1a\n\x08replicas\x18\t \x01(\rR\x08replicas\x12\x18\n\x07leaders\x18\n \x01(\rR\x07leaders\x12\x18\n\x07version\x18\x0b \x01(\rR\x07version\x12\'\n\x0fquorum_critical\x18\x0c \x01(\x08R\x0equorumCritical\x12+\n\x0fdisk_room_bytes\x18\r \x01(\x04H\x00R\rdiskRoomBytes\x88\x01\x01\x12\x1b\n\tdisk_full\x18\x0e \x01(\x08R\x08diskFull\x12\x1b\n\tdisk_slow\x18\x0f \x01(\x08R\x08diskSlow\x122\n\x15quorum_critical_cause\x18\x10 \x01(\tR\x13quorumCriticalCauseB\x12\n\x10_disk_room_bytes\"9\n\x12WatchEventsRequest\x12#\n\rpresent_names\x18\x01 \x01(\x08R\x0cpresentNames\"\xa2\x01\n\x05Event\x12\x1f\n\x0btime_millis\x18\x01 \x01(\x04R\ntimeMillis\x12\x12\n\x04kind\x18\x02 \x01(\tR\x04kind\x12\x12\n\x04node\x18\x03 \x01(\x04R\x04node\x12\x19\n\x05shard\x18\x04 \x01(\rH\x00R\x05shard\x88\x01\x01\x12\x12\n\x04text\x18\x05 \x01(\tR\x04text\x12\x17\n\x07told_by\x18\x06 \x01(\x04R\x06toldByB\x08\n\x06_shard\"M\n\x16CreateJoinTokenRequest\x12\x12\n\x04uses\x18\x01 \x01(\rR\x04uses\x12\x1f\n\x0bttl_seconds\x18\x02 \x01(\x04R\nttlSeconds\"Y\n\x17CreateJoinTokenResponse\x12\x14\n\x05token\x18\x01 \x01(\tR\x05token\x12\x0e\n\x02id\x18\x02 \x01(\tR\x02id\x12\x18\n\x07warning\x18\x03 \x01(\tR\x07warning\"\x17\n\x15ListJoinTokensRequest\"L\n\x16ListJoinTokensResponse\x122\n\x06tokens\x18\x01 \x03(\x0b2\x1a.warren.admin.v1.JoinTokenR\x06tokens\"[\n\tJoinToken\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\x12\x1b\n\tuses_left\x18\x02 \x01(\rR\x08usesLeft\x12!\n\x0cseconds_left\x18\x03 \x01(\x04R\x0bsecondsLeft\"(\n\x16RevokeJoinTokenRequest\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\"\x19\n\x17RevokeJoinTokenResponse\"\x15\n\x13GetAuthorityRequest\"\x18\n\x16RotateAuthorityRequest\"\x8e\x01\n\tAuthority\x12 \n\x0bcertificate\x18\x01 \x01(\tR\x0bcertificate\x12 \n\x0bfingerprint\x18\x02 \x01(\tR\x0bfingerprint\x12#\n\rpending_nodes\x18\x03 \x03(\x04R\x0cpendingNodes\x12\x18\n\x07warning\x18\x04 \x01(\tR\x07warning\"L\n\x0eAddNodeRequest\x12\x18\n\x07address\x18\x01 \x01(\tR\x07address\x12 \n\x0bfingerprint\x18\x02 \x01(\tR\x0bfingerprint\"B\n\x0fAddNodeResponse\x12/\n\x04node\x18\x01 \x01(\x0b2\x1b.warren.admin.v1.NodeStatusR\x04node\"K\n\x10DrainNodeRequest\x12\x12\n\x04node\x18\x01 \x01(\x04R\x04node\x12#\n\runtil_restart\x18\x02 \x01(\x08R\x0cuntilRestart\"\'\n\x11ResumeNodeRequest\x12\x12\n\x04node\x18\x01 \x01(\x04R\x04node\"\x14\n\x12ResumeNodeResponse\"=\n\x11RemoveNodeRequest\x12\x12\n\x04node\x18\x01 \x01(\x04R\x04node\x12\x14\n\x05force\x18\x02 \x01(\x08R\x05force\"8\n\x12ReplaceNodeRequest\x12\x12\n\x04node\x18\x01 \x01(\x04R\x04node\x12\x0e\n\x02by\x18\x02 \x01(\x04R\x02by\"h\n\x0cWorkProgress\x12\x12\n\x04done\x18\x01 \x01(\rR\x04done\x12\x14\n\x05total\x18\x02 \x01(\rR\x05total\x12\x12\n\x04text\x18\x03 \x01(\tR\x04text\x12\x1a\n\x08finished\x18\x04 \x01(\x08R\x08finished\"\x13\n\x11ListShardsRequest\"D\n\x12ListShardsResponse\x12.\n\x06shards\x18\x01 \x03(\x0b2\x16.warren.admin.v1.ShardR\x06shards\"\xdf\x01\n\x05Shard\x12\x0e\n\x02id\x18\x01 \x01(\rR\x02id\x12\x16\n\x06leader\x18\x02 \x01(\x04R\x06leader\x12\x12\n\x04term\x18\x03 \x01(\x04R\x04term\x124\n\x08replicas\x18\x04 \x03(\x0b2\x18.warren.admin.v1.ReplicaR\x08replicas\x12\x18\n\x07settled\x18\x05 \x01(\x08R\x07settled\x12\x1c\n\tcommitted\x18\x06 \x01(\x04R\tcommitted\x12\x16\n\x06queues\x18\x07 \x01(\rR\x06queues\x12\x14\n\x05bytes\x18\x08 \x01(\x04R\x05bytes\"\x90\x02\n\x07Replica\x12\x12\n\x04node\x18\x01 \x01(\x04R\x04node\x12\x0e\n\x02id\x18\x02 \x01(\x04R\x02id\x12\x12\n\x04role\x18\x03 \x01(\tR\x04role\x12\x17\n\x04last\x18\x04 \x01(\x04H\x00R\x04last\x88\x01\x01\x12 \n\tlast_term\x18\x05 \x01(\x04H\x01R\x08lastTerm\x88\x01\x01\x12\x1b\n\tcaught_up\x18\x06 \x01(\x08R\x08caughtUp\x12-\n\x13catch_up_done_bytes\x18\x07 \x01(\x04R\x10catchUpDoneBytes\x12/\n\x14catch_up_total_bytes\x18\x08 \x01(\x04R\x11catchUpTotalBytesB\x07\n\x05_lastB\x0c\n\n_last_term\"N\n\x12MoveReplicaRequest\x12\x14\n\x05shard\x18\x01 \x01(\rR\x05shard\x12\x12\n\x04from\x18\x02 \x01(\x04R\x04from\x12\x0e\n\x02to\x18\x03 \x01(\x04R\x02to\"=\n\x15TransferLeaderRequest\x12\x14\n\x05shard\x18\x01 \x01(\rR\x05shard\x12\x0e\n\x02to\x18\x02 \x01(\x04R\x02to\"+\n\x10RebalanceRequest\x12\x17\n\x07dry_run\x18\x01 \x01(\x08R\x06dryRun\"=\n\x11RebalanceResponse\x12\x14\n\x05moves\x18\x01 \x03(\tR\x05moves\x12\x12\n\x04held\x18\x02 \x03(\tR\x04held\"P\n\x15RecoverClusterRequest\x12\x1d\n\nlost_nodes\x18\x01 \x03(\tR\tlostNodes\x12\x18\n\x07confirm\x18\x02 \x01(\x08R\x07confirm\"\x8d\x01\n\x16RecoverClusterResponse\x12\x1d\n\nlost_nodes\x18\x01 \x03(\x04R\tlostNodes\x126\n\x06shards\x18\x02 \x03(\x0b2\x1e.warren.admin.v1.ShardRecoveryR\x06shards\x12\x1c\n\trecovered\x18\x03 \x01(\x08R\trecovered\"\xad\x01\n\rShardRecovery\x12\x14\n\x05shard\x18\x01 \x01(\rR\x05shard\x12\x12\n\x04node\x18\x02 \x01(\x04R\x04node\x12\x14\n\x05empty\x18\x03 \x01(\x08R\x05empty\x12\x16\n\x06queues\x18\x04 \x03(\tR\x06queues\x12\x1f\n\x0bqueue_count\x18\x05 \x01(\x04R\nqueueCount\x12#\n\rmissing_bytes\x18\x06 \x01(\x04R\x0cmissingBytes\"Y\n\x13RecoverShardRequest\x12\x14\n\x05shard\x18\x01 \x01(\rR\x05shard\x12\x12\n\x04node\x18\x02 \x01(\x04R\x04node\x12\x18\n\x07confirm\x18\x03 \x01(\x08R\x07confirm\"~\n\x14RecoverShardResponse\x124\n\x08replicas\x18\x01 \x03(\x0b2\x18.warren.admin.v1.ReplicaR\x08replicas\x12\x12\n\x04text\x18\x02 \x01(\tR\x04text\x12\x1c\n\trecovered\x18\x03 \x01(\x08R\trecovered\">\n\x12PredictLossRequest\x12\x14\n\x05nodes\x18\x01 \x03(\x04R\x05nodes\x12\x12\n\x04zone\x18\x02 \x01(\tR\x04zone\"\x9c\x01\n\x13PredictLossResponse\x12\x16\n\x06shards\x18\x01 \x03(\rR\x06shards\x12\x16\n\x06queues\x18\x02 \x03(\tR\x06queues\x12\x1f\n\x0bqueue_count\x18\x03 \x01(\x04R\nqueueCount\x124\n\x08problems\x18\x04 \x03(\x0b2\x18.warren.admin.v1.ProblemR\x08problems\"+\n\x13ListContentsRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\"D\n\x12ListQueuesResponse\x12.\n\x06queues\x18\x01 \x03(\x0b2\x16.warren.admin.v1.QueueR\x06queues\"\x9d\x02\n\x05Queue\x12\x12\n\x04name\x18\x01 \x01(\x0cR\x04name\x12\x12\n\x04kind\x18\x02 \x01(\tR\x04kind\x12\x18\n\x07durable\x18\x03 \x01(\x08R\x07durable\x12\x1f\n\x0bauto_delete\x18\x04 \x01(\x08R\nautoDelete\x12\x1c\n\texclusive\x18\x05 \x01(\x08R\texclusive\x12\x1c\n\targuments\x18\x06 \x01(\tR\targuments\x12\x16\n\x06policy\x18\x07 \x01(\tR\x06policy\x12\'\n\x0foperator_policy\x18\x08 \x01(\tR\x0eoperatorPolicy\x124\n\x06counts\x18\t \x01(\x0b2\x1c.warren.admin.v1.QueueCountsR\x06counts\"[\n\x0bQueueCounts\x12\x14\n\x05ready\x18\x01 \x01(\x04R\x05ready\x12\x18\n\x07unacked\x18\x02 \x01(\x04R\x07unacked\x12\x1c\n\tconsumers\x18\x03 \x01(\rR\tconsumers\"P\n\x15ListExchangesResponse\x127\n\texchanges\x18\x01 \x03(\x0b2\x19.warren.admin.v1.ExchangeR\texchanges\"\xbf\x01\n\x08Exchange\x12\x12\n\x04name\x18\x01 \x01(\x0cR\x04name\x12\x12\n\x04kind\x18\x02 \x01(\tR\x04kind\x12\x18\n\x07durable\x18\x03 \x01(\x08R\x07durable\x12\x1f\n\x0bauto_delete\x18\x04 \x01(\x08R\nautoDelete\x12\x1a\n\x08internal\x18\x05 \x01(\x08R\x08internal\x12\x1c\n\targuments\x18\x06 \x01(\tR\targuments\x12\x16\n\x06policy\x18\x07 \x01(\tR\x06policy\"L\n\x14ListBindingsResponse\x124\n\x08bindings\x18\x01 \x03(\x0b2\x18.warren.admin.v1.BindingR\x08bindings\"\xa3\x01\n\x07Binding\x12\x16\n\x06source\x18\x01 \x01(\x0cR\x06source\x12 \n\x0bdestination\x18\x02 \x01(\x0cR\x0bdestination\x12\x1f\n\x0bto_exchange\x18\x03 \x01(\x08R\ntoExchange\x12\x1f\n\x0brouting_key\x18\x04 \x01(\x0cR\nroutingKey\x12\x1c\n\targuments\x18\x05 \x01(\tR\targuments\"\x82\x01\n\x0bVhostLimits\x12,\n\x0fmax_connections\x18\x01 \x01(\x04H\x00R\x0emaxConnections\x88\x01\x01\x12\"\n\nmax_queues\x18\x02 \x01(\x04H\x01R\tmaxQueues\x88\x01\x01B\x12\n\x10_max_connectionsB\r\n\x0b_max_queues\"a\n\x15SetVhostLimitsRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x124\n\x06limits\x18\x02 \x01(\x0b2\x1c.warren.admin.v1.VhostLimitsR\x06limits\"\x18\n\x16SetVhostLimitsResponse\"F\n\x16SetVhostTracingRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n\x07tracing\x18\x02 \x01(\x08R\x07tracing\"\x19\n\x17SetVhostTracingResponse\"?\n\x0fAddVhostRequest\x12,\n\x05vhost\x18\x01 \x01(\x0b2\x16.warren.admin.v1.VhostR\x05vhost\"\x12\n\x10AddVhostResponse\"\x8a\x02\n\x12ChangeVhostRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12%\n\x0bdescription\x18\x02 \x01(\tH\x00R\x0bdescription\x88\x01\x01\x12.\n\x04tags\x18\x03 \x01(\x0b2\x1a.warren.admin.v1.VhostTagsR\x04tags\x121\n\x12default_queue_type\x18\x04 \x01(\tH\x01R\x10defaultQueueType\x88\x01\x01\x12!\n\tprotected\x18\x05 \x01(\x08H\x02R\tprotected\x88\x01\x01B\x0e\n\x0c_descriptionB\x15\n\x13_default_queue_typeB\x0c\n\n_protected\"\x1f\n\tVhostTags\x12\x12\n\x04tags\x18\x01 \x03(\tR\x04tags\"\x15\n\x13ChangeVhostResponse\"(\n\x12DeleteVhostRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\"\x15\n\x13DeleteVhostResponse\"\x13\n\x11ListVhostsRequest\"r\n\x12ListVhostsResponse\x12.\n\x06vhosts\x18\x01 \x03(\x0b2\x16.warren.admin.v1.VhostR\x06vhosts\x12,\n\x12default_queue_type\x18\x02 \x01(\tR\x10defaultQueueType\"\xcf\x01\n\x05Vhost\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12 \n\x0bdescription\x18\x02 \x01(\tR\x0bdescription\x12\x12\n\x04tags\x18\x03 \x03(\tR\x04tags\x12,\n\x12default_queue_type\x18\x04 \x01(\tR\x10defaultQueueType\x124\n\x06limits\x18\x05 \x01(\x0b2\x1c.warren.admin.v1.VhostLimitsR\x06limits\x12\x18\n\x07tracing\x18\x06 \x01(\x08R\x07tracing\"5\n\tParameter\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value\"O\n\x13SetParameterRequest\x128\n\tparameter\x18\x01 \x01(\x0b2\x1a.warren.admin.v1.ParameterR\tparameter\"\x16\n\x14SetParameterResponse\"+\n\x15ClearParameterRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\"\x18\n\x16ClearParameterResponse\"\x17\n\x15ListParametersRequest\"T\n\x16ListParametersResponse\x12:\n\nparameters\x18\x01 \x03(\x0b2\x1a.warren.admin.v1.ParameterR\nparameters\"m\n\rLinkParameter\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x1c\n\tcomponent\x18\x02 \x01(\tR\tcomponent\x12\x12\n\x04name\x18\x03 \x01(\tR\x04name\x12\x14\n\x05value\x18\x04 \x01(\tR\x05value\"W\n\x17SetLinkParameterRequest\x12<\n\tparameter\x18\x01 \x01(\x0b2\x1e.warren.admin.v1.LinkParameterR\tparameter\"\x1a\n\x18SetLinkParameterResponse\"c\n\x19ClearLinkParameterRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x1c\n\tcomponent\x18\x02 \x01(\tR\tcomponent\x12\x12\n\x04name\x18\x03 \x01(\tR\x04name\"\x1c\n\x1aClearLinkParameterResponse\"\\\n\x19ListLinkParametersRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12)\n\x10with_credentials\x18\x02 \x01(\x08R\x0fwithCredentials\"\\\n\x1aListLinkParametersResponse\x12>\n\nparameters\x18\x01 \x03(\x0b2\x1e.warren.admin.v1.LinkParameterR\nparameters\"\x8a\x06\n\x04Link\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\x12\x14\n\x05vhost\x18\x02 \x01(\tR\x05vhost\x12\x12\n\x04kind\x18\x03 \x01(\tR\x04kind\x12\x1b\n\tis_static\x18\x13 \x01(\x08R\x08isStatic\x12\x12\n\x04name\x18\x04 \x01(\tR\x04name\x12\x1a\n\x08upstream\x18\x05 \x01(\tR\x08upstream\x12\x12\n\x04node\x18\x06 \x01(\tR\x04node\x12\x14\n\x05state\x18\x07 \x01(\tR\x05state\x12\x14\n\x05error\x18\x08 \x01(\tR\x05error\x12\x19\n\x08since_ms\x18\t \x01(\x04R\x07sinceMs\x120\n\x06source\x18\n \x01(\x0b2\x18.warren.admin.v1.LinkEndR\x06source\x12:\n\x0bdestination\x18\x0b \x01(\x0b2\x18.warren.admin.v1.LinkEndR\x0bdestination\x12\x1c\n\tforwarded\x18\x0c \x01(\x04R\tforwarded\x12\x18\n\x07pending\x18\r \x01(\x04R\x07pending\x12\x1e\n\nunroutable\x18\x0e \x01(\x04R\nunroutable\x12\x18\n\x07skipped\x18\x0f \x01(\x04R\x07skipped\x12\x1d\n\x07backlog\x18\x10 \x01(\x04H\x00R\x07backlog\x88\x01\x01\x12!\n\tremaining\x18\x11 \x01(\x04H\x01R\tremaining\x88\x01\x01\x12*\n\x11last_forwarded_ms\x18\x12 \x01(\x04R\x0flastForwardedMs\x128\n\x06totals\x18\x1e \x01(\x0b2\x1b.warren.admin.v1.LinkTotalsH\x02R\x06totals\x88\x01\x01\x12\x12\n\x04note\x18\x1f \x01(\tR\x04note\x12\x1b\n\x06offset\x18  \x01(\x04H\x03R\x06offset\x88\x01\x01\x12&\n\x0cconsumer_tag\x18! \x01(\tH\x04R\x0bconsumerTag\x88\x01\x01B\n\n\x08_backlogB\x0c\n\n_remainingB\t\n\x07_totalsB\t\n\x07_offsetB\x0f\n\r_consumer_tag\"Y\n\nLinkTotals\x12\x1c\n\tforwarded\x18\x01 \x01(\x04R\tforwarded\x12-\n\x12destination_losses\x18\x02 \x01(\x04R\x11destinationLosses\"\xcf\x01\n\x07LinkEnd\x12\x10\n\x03uri\x18\x01 \x01(\tR\x03uri\x12\x19\n\x05queue\x18\x02 \x01(\tH\x00R\x05queue\x88\x01\x01\x12\x1f\n\x08exchange\x18\x03 \x01(\tH\x01R\x08exchange\x88\x01\x01\x12$\n\x0brouting_key\x18\x04 \x01(\tH\x02R\nroutingKey\x88\x01\x01\x12\x1d\n\x07address\x18\x05 \x01(\tH\x03R\x07address\x88\x01\x01B\x08\n\x06_queueB\x0b\n\t_exchangeB\x0e\n\x0c_routing_keyB\n\n\x08_address\"(\n\x10ListLinksRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\"@\n\x11ListLinksResponse\x12+\n\x05links\x18\x01 \x03(\x0b2\x15.warren.admin.v1.LinkR\x05links\"$\n\x12RestartLinkRequest\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\"\x15\n\x13RestartLinkResponse\"?\n\x15DescribeQueuesRequest\x12\x10\n\x03uri\x18\x01 \x01(\tR\x03uri\x12\x14\n\x05names\x18\x02 \x03(\tR\x05names\"Q\n\x16DescribeQueuesResponse\x127\n\x06queues\x18\x01 \x03(\x0b2\x1f.warren.admin.v1.DescribedQueueR\x06queues\"X\n\x0eDescribedQueue\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n\x05ready\x18\x02 \x01(\rR\x05ready\x12\x1c\n\tconsumers\x18\x03 \x01(\rR\tconsumers\"\x82\x01\n\x14PreviewPolicyRequest\x12/\n\x06policy\x18\x01 \x01(\x0b2\x17.warren.admin.v1.PolicyR\x06policy\x12\x14\n\x05clear\x18\x02 \x01(\x08R\x05clear\x12\x19\n\x05limit\x18\x03 \x01(\rH\x00R\x05limit\x88\x01\x01B\x08\n\x06_limit\"\xe6\x04\n\x15PreviewPolicyResponse\x12\x18\n\x07applies\x18\x01 \x01(\x04R\x07applies\x12\x1e\n\noverridden\x18\x02 \x01(\x04R\noverridden\x12\x1a\n\x08released\x18\x03 \x01(\x04R\x08released\x12\x18\n\x07dropped\x18\x04 \x01(\x04R\x07dropped\x12#\n\rdead_lettered\x18\x05 \x01(\x04R\x0cdeadLettered\x12\x1c\n\testimated\x18\x06 \x01(\x08R\testimated\x12\'\n\x0fexpiring_queues\x18\x07 \x01(\x04R\x0eexpiringQueues\x12+\n\x11expiring_messages\x18\x08 \x01(\x04R\x10expiringMessages\x12%\n\x0eunknown_queues\x18\t \x01(\x04R\runknownQueues\x12#\n\rwarned_queues\x18\n \x01(\x04R\x0cwarnedQueues\x12\x1c\n\tunchecked\x18\x0b \x01(\x04R\tunchecked\x12\x1c\n\texchanges\x18\x0c \x01(\x04R\texchanges\x12<\n\x1aexchanges_losing_alternate\x18\r \x01(\x04R\x18exchangesLosingAlternate\x12)\n\x10losing_alternate\x18\x0e \x03(\tR\x0flosingAlternate\x127\n\x06queues\x18\x0f \x03(\x0b2\x1f.warren.admin.v1.PreviewedQueueR\x06queues\x12\x1a\n\x08unsuited\x18\x10 \x01(\x04R\x08unsuited\"\xd8\x03\n\x0ePreviewedQueue\x12\x12\n\x04name\x18\x01 \x01(\x0cR\x04name\x12\x1a\n\x08relation\x18\x02 \x01(\tR\x08relation\x12(\n\rpolicy_before\x18\x03 \x01(\tH\x00R\x0cpolicyBefore\x88\x01\x01\x12&\n\x0cpolicy_after\x18\x04 \x01(\tH\x01R\x0bpolicyAfter\x88\x01\x01\x12\x19\n\x05ready\x18\x05 \x01(\x04H\x02R\x05ready\x88\x01\x01\x12\x1d\n\x07dropped\x18\x06 \x01(\x04H\x03R\x07dropped\x88\x01\x01\x12(\n\rdead_lettered\x18\x07 \x01(\x04H\x04R\x0cdeadLettered\x88\x01\x01\x12\x1c\n\testimated\x18\x08 \x01(\x08R\testimated\x12;\n\x08settings\x18\t \x03(\x0b2\x1f.warren.admin.v1.ChangedSettingR\x08settings\x12:\n\x08warnings\x18\n \x03(\x0b2\x1e.warren.admin.v1.PolicyWarningR\x08warningsB\x10\n\x0e_policy_beforeB\x0f\n\r_policy_afterB\x08\n\x06_readyB\n\n\x08_droppedB\x10\n\x0e_dead_lettered\"P\n\x0eChangedSetting\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x16\n\x06before\x18\x02 \x01(\tR\x06before\x12\x14\n\x05after\x18\x03 \x01(\tR\x05after\"7\n\rPolicyWarning\x12\x12\n\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n\x04text\x18\x02 \x01(\tR\x04text\"\xbf\x01\n\x06Policy\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12\x1a\n\x08operator\x18\x03 \x01(\x08R\x08operator\x12\x18\n\x07pattern\x18\x04 \x01(\tR\x07pattern\x12\x19\n\x08apply_to\x18\x05 \x01(\tR\x07applyTo\x12\x1a\n\x08priority\x18\x06 \x01(\x03R\x08priority\x12\x1e\n\ndefinition\x18\x07 \x01(\tR\ndefinition\"C\n\x10SetPolicyRequest\x12/\n\x06policy\x18\x01 \x01(\x0b2\x17.warren.admin.v1.PolicyR\x06policy\"\x13\n\x11SetPolicyResponse\"Z\n\x12ClearPolicyRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12\x1a\n\x08operator\x18\x03 \x01(\x08R\x08operator\"\x15\n\x13ClearPolicyResponse\"+\n\x13ListPoliciesRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\"K\n\x14ListPoliciesResponse\x123\n\x08policies\x18\x01 \x03(\x0b2\x17.warren.admin.v1.PolicyR\x08policies\"r\n\x0cMessageRates\x12\x18\n\x07publish\x18\x01 \x01(\x01R\x07publish\x12\x18\n\x07deliver\x18\x02 \x01(\x01R\x07deliver\x12\x10\n\x03ack\x18\x03 \x01(\x01R\x03ack\x12\x1c\n\tredeliver\x18\x04 \x01(\x01R\tredeliver\"\x14\n\x12GetOverviewRequest\"\xb8\x02\n\x08Overview\x12!\n\x0ccluster_name\x18\x01 \x01(\tR\x0bclusterName\x120\n\x05nodes\x18\x02 \x03(\x0b2\x1a.warren.admin.v1.NodeUsageR\x05nodes\x12\x16\n\x06queues\x18\x03 \x01(\x04R\x06queues\x12\x14\n\x05ready\x18\x04 \x01(\x04R\x05ready\x12\x18\n\x07unacked\x18\x05 \x01(\x04R\x07unacked\x12 \n\x0bconnections\x18\x06 \x01(\x04R\x0bconnections\x12\x1a\n\x08channels\x18\x07 \x01(\x04R\x08channels\x12\x1c\n\tconsumers\x18\x08 \x01(\x04R\tconsumers\x123\n\x05rates\x18\t \x01(\x0b2\x1d.warren.admin.v1.MessageRatesR\x05rates\"\xf3\x01\n\tNodeUsage\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n\x08reported\x18\x02 \x01(\x08R\x08reported\x12\x1f\n\x0bmemory_used\x18\x03 \x01(\x04R\nmemoryUsed\x12!\n\x0cmemory_limit\x18\x04 \x01(\x04R\x0bmemoryLimit\x12\x1b\n\tdisk_free\x18\x05 \x01(\x04R\x08diskFree\x12\x16\n\x06alarms\x18\x06 \x03(\tR\x06alarms\x12 \n\x0bconnections\x18\x07 \x01(\x04R\x0bconnections\x12\x1b\n\tuptime_ms\x18\x08 \x01(\x04R\x08uptimeMs\"\xcd\x01\n\x16ListQueueStatusRequest\x12\x19\n\x05vhost\x18\x01 \x01(\tH\x00R\x05vhost\x88\x01\x01\x12\x17\n\x04name\x18\x02 \x01(\x0cH\x01R\x04name\x88\x01\x01\x121\n\x05order\x18\x03 \x01(\x0e2\x1b.warren.admin.v1.QueueOrderR\x05order\x12\x19\n\x05limit\x18\x04 \x01(\rH\x02R\x05limit\x88\x01\x01\x12\x14\n\x05fresh\x18\x05 \x01(\x08R\x05freshB\x08\n\x06_vhostB\x07\n\x05_nameB\x08\n\x06_limit\"O\n\x17ListQueueStatusResponse\x124\n\x06queues\x18\x01 \x03(\x0b2\x1c.warren.admin.v1.QueueStatusR\x06queues\"\xf0\x05\n\x0bQueueStatus\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12,\n\x05queue\x18\x02 \x01(\x0b2\x16.warren.admin.v1.QueueR\x05queue\x12\x14\n\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x16\n\x06leader\x18\x04 \x01(\tR\x06leader\x12\x18\n\x07members\x18\x05 \x03(\tR\x07members\x12\x16\n\x06online\x18\x06 \x03(\tR\x06online\x123\n\x05rates\x18\x07 \x01(\x0b2\x1d.warren.admin.v1.MessageRatesR\x05rates\x12\x16\n\x06memory\x18\x08 \x01(\x04R\x06memory\x12\x1e\n\npersistent\x18\t \x01(\x04R\npersistent\x12!\n\x0chas_capacity\x18\n \x01(\x08R\x0bhasCapacity\x120\n\x14pending_dead_letters\x18\x0b \x01(\x04R\x12pendingDeadLetters\x12\x13\n\x02id\x18\x0c \x01(\x04H\x00R\x02id\x88\x01\x01\x12\x1b\n\x06stored\x18\r \x01(\x04H\x01R\x06stored\x88\x01\x01\x129\n\x08discards\x18\x0e \x03(\x0b2\x1d.warren.admin.v1.DiscardCountR\x08discards\x12+\n\x11discards_complete\x18\x0f \x01(\x08R\x10discardsComplete\x12\x1d\n\x07problem\x18\x10 \x01(\tH\x02R\x07problem\x88\x01\x01\x12#\n\runacked_bytes\x18\x11 \x01(\x04R\x0cunackedBytes\x12\x1b\n\tin_memory\x18\x12 \x01(\x08R\x08inMemory\x12*\n\x0ehead_timestamp\x18\x13 \x01(\x04H\x03R\rheadTimestamp\x88\x01\x01\x12\x19\n\x05owner\x18\x14 \x01(\x04H\x04R\x05owner\x88\x01\x01B\x05\n\x03_idB\t\n\x07_storedB\n\n\x08_problemB\x11\n\x0f_head_timestampB\x08\n\x06_owner\"B\n\x0cDiscardCount\x12\x16\n\x06reason\x18\x01 \x01(\tR\x06reason\x12\x1a\n\x08messages\x18\x02 \x01(\x04R\x08messages\"\x80\x02\n\x16ListConnectionsRequest\x12\x19\n\x05vhost\x18\x01 \x01(\tH\x00R\x05vhost\x88\x01\x01\x12\x17\n\x04user\x18\x02 \x01(\tH\x01R\x04user\x88\x01\x01\x12\x17\n\x04name\x18\x03 \x01(\tH\x02R\x04name\x88\x01\x01\x12\x19\n\x05queue\x18\x04 \x01(\x0cH\x03R\x05queue\x88\x01\x01\x12\x14\n\x05local\x18\x05 \x01(\x08R\x05local\x12\x1d\n\nby_traffic\x18\x06 \x01(\x08R\tbyTraffic\x12\x19\n\x05limit\x18\x07 \x01(\rH\x04R\x05limit\x88\x01\x01B\x08\n\x06_vhostB\x07\n\x05_userB\x07\n\x05_nameB\x08\n\x06_queueB\x08\n\x06_limit\"^\n\x17ListConnectionsResponse\x12C\n\x0bconnections\x18\x01 \x03(\x0b2!.warren.admin.v1.ClientConnectionR\x0bconnections\"\x9b\x07\n\x10ClientConnection\x12\x0e\n\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n\x04node\x18\x03 \x01(\tR\x04node\x12\x12\n\x04user\x18\x04 \x01(\tR\x04user\x12\x14\n\x05vhost\x18\x05 \x01(\tR\x05vhost\x12\x14\n\x05state\x18\x06 \x01(\tR\x05state\x12\x1b\n\tpeer_host\x18\x07 \x01(\tR\x08peerHost\x12\x1b\n\tpeer_port\x18\x08 \x01(\rR\x08peerPort\x12\x12\n\x04host\x18\t \x01(\tR\x04host\x12\x12\n\x04port\x18\n \x01(\rR\x04port\x12\x1c\n\tmechanism\x18\x0b \x01(\tR\tmechanism\x12+\n\x11client_properties\x18\x0c \x01(\tR\x10clientProperties\x12\x1f\n\x0bclient_name\x18\r \x01(\tR\nclientName\x12!\n\x0cconnected_ms\x18\x0e \x01(\x04R\x0bconnectedMs\x12\x1b\n\tframe_max\x18\x0f \x01(\rR\x08frameMax\x12\x1f\n\x0bchannel_max\x18\x10 \x01(\rR\nchannelMax\x12+\n\x11heartbeat_seconds\x18\x11 \x01(\x04R\x10heartbeatSeconds\x120\n\x03tls\x18\x12 \x01(\x0b2\x1e.warren.admin.v1.ConnectionTlsR\x03tls\x12%\n\x0ereceived_bytes\x18\x13 \x01(\x04R\rreceivedBytes\x12\x1d\n\nsent_bytes\x18\x14 \x01(\x04R\tsentBytes\x12#\n\rpending_bytes\x18\x15 \x01(\x04R\x0cpendingBytes\x12\x14\n\x05reads\x18\x16 \x01(\x04R\x05reads\x12\x16\n\x06writes\x18\x17 \x01(\x04R\x06writes\x12!\n\x0creceive_rate\x18\x18 \x01(\x01R\x0breceiveRate\x12\x1b\n\tsend_rate\x18\x19 \x01(\x01R\x08sendRate\x12:\n\x08channels\x18\x1a \x03(\x0b2\x1e.warren.admin.v1.ClientChannelR\x08channels\x12%\n\x0eblocked_reason\x18\x1b \x01(\tR\rblockedReason\x12\x1a\n\x08protocol\x18\x1c \x01(\tR\x08protocol\x12)\n\x10protocol_details\x18\x1d \x01(\tR\x0fprotocolDetails\"\xb4\x01\n\rConnectionTls\x12\x1a\n\x08protocol\x18\x01 \x01(\tR\x08protocol\x12\x16\n\x06cipher\x18\x02 \x01(\tR\x06cipher\x12!\n\x0ckey_exchange\x18\x03 \x01(\tR\x0bkeyExchange\x12\x18\n\x07subject\x18\x04 \x01(\tR\x07subject\x12\x16\n\x06issuer\x18\x05 \x01(\tR\x06issuer\x12\x1a\n\x08validity\x18\x06 \x01(\tR\x08validity\"\xba\x03\n\rClientChannel\x12\x16\n\x06number\x18\x01 \x01(\rR\x06number\x12\x18\n\x07confirm\x18\x02 \x01(\x08R\x07confirm\x12$\n\rtransactional\x18\x03 \x01(\x08R\rtransactional\x12\x1a\n\x08prefetch\x18\x04 \x01(\rR\x08prefetch\x12\'\n\x0fglobal_prefetch\x18\x05 \x01(\rR\x0eglobalPrefetch\x12\x18\n\x07unacked\x18\x06 \x01(\x04R\x07unacked\x12 \n\x0bunconfirmed\x18\x07 \x01(\x04R\x0bunconfirmed\x121\n\x14messages_uncommitted\x18\x08 \x01(\x04R\x13messagesUncommitted\x12)\n\x10acks_uncommitted\x18\t \x01(\x04R\x0facksUncommitted\x123\n\x05rates\x18\n \x01(\x0b2\x1d.warren.admin.v1.MessageRatesR\x05rates\x12=\n\tconsumers\x18\x0b \x03(\x0b2\x1f.warren.admin.v1.ClientConsumerR\tconsumers\"\xc7\x02\n\x0eClientConsumer\x12\x10\n\x03tag\x18\x01 \x01(\x0cR\x03tag\x12\x14\n\x05queue\x18\x02 \x01(\x0cR\x05queue\x12!\n\x0cack_required\x18\x03 \x01(\x08R\x0backRequired\x12\x1c\n\texclusive\x18\x04 \x01(\x08R\texclusive\x12\x16\n\x06active\x18\x05 \x01(\x08R\x06active\x12\x1a\n\x08priority\x18\x06 \x01(\x05R\x08priority\x12\x1a\n\x08prefetch\x18\x07 \x01(\rR\x08prefetch\x12\x18\n\x07unacked\x18\x08 \x01(\rR\x07unacked\x12\x1a\n\x08progress\x18\t \x01(\tR\x08progress\x120\n\x11unsettled_seconds\x18\n \x01(\x04H\x00R\x10unsettledSeconds\x88\x01\x01B\x14\n\x12_unsettled_seconds\"C\n\x17CloseConnectionsRequest\x12\x10\n\x03ids\x18\x01 \x03(\x04R\x03ids\x12\x16\n\x06reason\x18\x02 \x01(\tR\x06reason\"2\n\x18CloseConnectionsResponse\x12\x16\n\x06closed\x18\x01 \x01(\x04R\x06closed\"z\n\x07Message\x12\x1a\n\x08exchange\x18\x01 \x01(\x0cR\x08exchange\x12\x1f\n\x0brouting_key\x18\x02 \x01(\x0cR\nroutingKey\x12\x1e\n\nproperties\x18\x03 \x01(\tR\nproperties\x12\x12\n\x04body\x18\x04 \x01(\x0cR\x04body\"Z\n\x0ePublishRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x122\n\x07message\x18\x02 \x01(\x0b2\x18.warren.admin.v1.MessageR\x07message\")\n\x0fPublishResponse\x12\x16\n\x06routed\x18\x01 \x01(\x08R\x06routed\"\x89\x01\n\x12GetMessagesRequest\x127\n\x07options\x18\x01 \x01(\x0b2\x1b.warren.admin.v1.GetOptionsH\x00R\x07options\x122\n\x06settle\x18\x02 \x01(\x0e2\x18.warren.admin.v1.AckModeH\x00R\x06settleB\x06\n\x04part\"|\n\nGetOptions\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x14\n\x05queue\x18\x02 \x01(\x0cR\x05queue\x12\x14\n\x05count\x18\x03 \x01(\x04R\x05count\x12\x1f\n\x08truncate\x18\x04 \x01(\x04H\x00R\x08truncate\x88\x01\x01B\x0b\n\t_truncate\"\xa6\x01\n\x13GetMessagesResponse\x127\n\x07message\x18\x01 \x01(\x0b2\x1b.warren.admin.v1.GotMessageH\x00R\x07message\x122\n\x03end\x18\x02 \x01(\x0b2\x1e.warren.admin.v1.EndOfMessagesH\x00R\x03end\x12\x1a\n\x07settled\x18\x03 \x01(\x04H\x00R\x07settledB\x06\n\x04part\"\x9f\x01\n\nGotMessage\x122\n\x07message\x18\x01 \x01(\x0b2\x18.warren.admin.v1.MessageR\x07message\x12\x1d\n\nbody_bytes\x18\x02 \x01(\x04R\tbodyBytes\x12 \n\x0bredelivered\x18\x03 \x01(\x08R\x0bredelivered\x12\x1c\n\tremaining\x18\x04 \x01(\x04R\tremaining\"\x0f\n\rEndOfMessages\"\xd1\x01\n\x13MoveMessagesRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x14\n\x05queue\x18\x02 \x01(\x0cR\x05queue\x12\x1b\n\x08to_queue\x18\x03 \x01(\x0cH\x00R\x07toQueue\x12B\n\x0bto_exchange\x18\x04 \x01(\x0b2\x1f.warren.admin.v1.TargetExchangeH\x00R\ntoExchange\x12\x19\n\x05count\x18\x05 \x01(\x04H\x01R\x05count\x88\x01\x01B\x08\n\x06targetB\x08\n\x06_count\"Z\n\x0eTargetExchange\x12\x12\n\x04name\x18\x01 \x01(\x0cR\x04name\x12$\n\x0brouting_key\x18\x02 \x01(\x0cH\x00R\nroutingKey\x88\x01\x01B\x0e\n\x0c_routing_key\"B\n\x14MoveMessagesResponse\x12\x14\n\x05moved\x18\x01 \x01(\x04R\x05moved\x12\x14\n\x05total\x18\x02 \x01(\x04R\x05total\"D\n\x18ListStreamOffsetsRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x02 \x01(\x0cR\x04name\"\x9c\x01\n\x19ListStreamOffsetsResponse\x12!\n\x0cfirst_offset\x18\x01 \x01(\x04R\x0bfirstOffset\x12\x1f\n\x0bnext_offset\x18\x02 \x01(\x04R\nnextOffset\x12;\n\tconsumers\x18\x03 \x03(\x0b2\x1d.warren.admin.v1.StreamOffsetR\tconsumers\"T\n\x0cStreamOffset\x12\x1a\n\x08consumer\x18\x01 \x01(\x0cR\x08consumer\x12\x16\n\x06offset\x18\x02 \x01(\x04R\x06offset\x12\x10\n\x03lag\x18\x03 \x01(\x04R\x03lag\"\x86\x01\n\x16SetStreamOffsetRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x02 \x01(\x0cR\x04name\x12\x1a\n\x08consumer\x18\x03 \x01(\x0cR\x08consumer\x12\x1b\n\x06offset\x18\x04 \x01(\x04H\x00R\x06offset\x88\x01\x01B\t\n\x07_offset\"\x19\n\x17SetStreamOffsetResponse\"=\n\x11PurgeQueueRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x02 \x01(\x0cR\x04name\"0\n\x12PurgeQueueResponse\x12\x1a\n\x08messages\x18\x01 \x01(\x04R\x08messages\"v\n\x12DeleteQueueRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x02 \x01(\x0cR\x04name\x12\x19\n\x08if_empty\x18\x03 \x01(\x08R\x07ifEmpty\x12\x1b\n\tif_unused\x18\x04 \x01(\x08R\x08ifUnused\"R\n\x13DeleteQueueResponse\x12\x1a\n\x08messages\x18\x01 \x01(\x04R\x08messages\x12\x1f\n\x0bwas_missing\x18\x02 \x01(\x08R\nwasMissing\"i\n\x13ListMessagesRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x02 \x01(\x0cR\x04name\x12\x12\n\x04from\x18\x03 \x01(\x04R\x04from\x12\x14\n\x05limit\x18\x04 \x01(\rR\x05limit\"f\n\x14ListMessagesResponse\x12:\n\x08messages\x18\x01 \x03(\x0b2\x1e.warren.admin.v1.QueuedMessageR\x08messages\x12\x12\n\x04next\x18\x02 \x01(\x04R\x04next\"\xc0\x01\n\rQueuedMessage\x12\x0e\n\x02id\x18\x01 \x01(\x04R\x02id\x12\x1a\n\x06due_ms\x18\x02 \x01(\x04H\x00R\x05dueMs\x88\x01\x01\x12\x14\n\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x1f\n\x08exchange\x18\x04 \x01(\x0cH\x01R\x08exchange\x88\x01\x01\x12$\n\x0brouting_key\x18\x05 \x01(\x0cH\x02R\nroutingKey\x88\x01\x01B\t\n\x07_due_msB\x0b\n\t_exchangeB\x0e\n\x0c_routing_key\"\x98\x03\n\x15SearchMessagesRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x02 \x01(\x0cR\x04name\x12\x17\n\x04text\x18\x03 \x01(\tH\x00R\x04text\x88\x01\x01\x12\x1b\n\x06header\x18\x04 \x01(\tH\x01R\x06header\x88\x01\x01\x12&\n\x0cheader_value\x18\x05 \x01(\tH\x02R\x0bheaderValue\x88\x01\x01\x12$\n\x0brouting_key\x18\x06 \x01(\tH\x03R\nroutingKey\x88\x01\x01\x12\x12\n\x04from\x18\x07 \x01(\x04R\x04from\x12\x1b\n\x06newest\x18\x08 \x01(\x04H\x04R\x06newest\x88\x01\x01\x12\x14\n\x05limit\x18\t \x01(\rR\x05limit\x12\x1d\n\nbody_bytes\x18\n \x01(\rR\tbodyBytes\x12\x1e\n\x08queue_id\x18\x0b \x01(\x04H\x05R\x07queueId\x88\x01\x01B\x07\n\x05_textB\t\n\x07_headerB\x0f\n\r_header_valueB\x0e\n\x0c_routing_keyB\t\n\x07_newestB\x0b\n\t_queue_id\"\xd0\x02\n\x16SearchMessagesResponse\x129\n\x08messages\x18\x01 \x03(\x0b2\x1d.warren.admin.v1.FoundMessageR\x08messages\x12\x12\n\x04next\x18\x02 \x01(\x04R\x04next\x12\x15\n\x06at_end\x18\x03 \x01(\x08R\x05atEnd\x12\x18\n\x07scanned\x18\x04 \x01(\x04R\x07scanned\x12%\n\x0epartly_scanned\x18\x05 \x01(\x04R\rpartlyScanned\x12\x18\n\x07skipped\x18\x06 \x01(\x04R\x07skipped\x12!\n\tremaining\x18\x07 \x01(\x04H\x00R\tremaining\x88\x01\x01\x12\x1d\n\x07unacked\x18\x08 \x01(\x04H\x01R\x07unacked\x88\x01\x01\x12\x19\n\x08queue_id\x18\t \x01(\x04R\x07queueIdB\x0c\n\n_remainingB\n\n\x08_unacked\"\xa1\x01\n\x0cFoundMessage\x12\x0e\n\x02id\x18\x01 \x01(\x04R\x02id\x122\n\x07message\x18\x02 \x01(\x0b2\x18.warren.admin.v1.MessageR\x07message\x12\x1d\n\nbody_bytes\x18\x03 \x01(\x04R\tbodyBytes\x12 \n\tstored_ms\x18\x04 \x01(\x04H\x00R\x08storedMs\x88\x01\x01B\x0c\n\n_stored_ms\"T\n\x16DiscardMessagesRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x02 \x01(\x0cR\x04name\x12\x10\n\x03ids\x18\x03 \x03(\x04R\x03ids\"5\n\x17DiscardMessagesResponse\x12\x1a\n\x08messages\x18\x01 \x01(\x04R\x08messages\"\x81\x01\n\x0fTopicPermission\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x14\n\x05vhost\x18\x02 \x01(\tR\x05vhost\x12\x1a\n\x08exchange\x18\x03 \x01(\tR\x08exchange\x12\x14\n\x05write\x18\x04 \x01(\tR\x05write\x12\x12\n\x04read\x18\x05 \x01(\tR\x04read\"]\n\x19SetTopicPermissionRequest\x12@\n\npermission\x18\x01 \x01(\x0b2 .warren.admin.v1.TopicPermissionR\npermission\"I\n\x1aSetTopicPermissionResponse\x12+\n\x11unreachable_nodes\x18\x01 \x03(\x04R\x10unreachableNodes\"c\n\x1bClearTopicPermissionRequest\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x14\n\x05vhost\x18\x02 \x01(\tR\x05vhost\x12\x1a\n\x08exchange\x18\x03 \x01(\tR\x08exchange\"\x1e\n\x1cClearTopicPermissionResponse\"G\n\x1bListTopicPermissionsRequest\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x14\n\x05vhost\x18\x02 \x01(\tR\x05vhost\"b\n\x1cListTopicPermissionsResponse\x12B\n\x0bpermissions\x18\x01 \x03(\x0b2 .warren.admin.v1.TopicPermissionR\x0bpermissions\"\xa4\x01\n\x0eAddUserRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n\x08password\x18\x02 \x01(\tR\x08password\x12\x12\n\x04tags\x18\x03 \x03(\tR\x04tags\x12)\n\x10without_password\x18\x04 \x01(\x08R\x0fwithoutPassword\x12#\n\rpassword_hash\x18\x05 \x01(\tR\x0cpasswordHash\"\x11\n\x0fAddUserResponse\"}\n\x15ChangePasswordRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n\x08password\x18\x02 \x01(\tR\x08password\x12\x1e\n\ndisconnect\x18\x03 \x01(\x08R\ndisconnect\x12\x14\n\x05clear\x18\x04 \x01(\x08R\x05clear\"E\n\x16ChangePasswordResponse\x12+\n\x11unreachable_nodes\x18\x01 \x03(\x04R\x10unreachableNodes\"\'\n\x11DeleteUserRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\"A\n\x12DeleteUserResponse\x12+\n\x11unreachable_nodes\x18\x01 \x03(\x04R\x10unreachableNodes\"\x12\n\x10ListUsersRequest\"@\n\x11ListUsersResponse\x12+\n\x05users\x18\x01 \x03(\x0b2\x15.warren.admin.v1.UserR\x05users\"\x86\x01\n\x04User\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n\x04tags\x18\x02 \x03(\tR\x04tags\x12!\n\x0chas_password\x18\x03 \x01(\x08R\x0bhasPassword\x123\n\x06limits\x18\x04 \x01(\x0b2\x1b.warren.admin.v1.UserLimitsR\x06limits\"\x87\x01\n\nUserLimits\x12,\n\x0fmax_connections\x18\x01 \x01(\x04H\x00R\x0emaxConnections\x88\x01\x01\x12&\n\x0cmax_channels\x18\x02 \x01(\x04H\x01R\x0bmaxChannels\x88\x01\x01B\x12\n\x10_max_connectionsB\x0f\n\r_max_channels\"_\n\x14SetUserLimitsRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x123\n\x06limits\x18\x02 \x01(\x0b2\x1b.warren.admin.v1.UserLimitsR\x06limits\"\x17\n\x15SetUserLimitsResponse\"8\n\x0eSetTagsRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n\x04tags\x18\x02 \x03(\tR\x04tags\">\n\x0fSetTagsResponse\x12+\n\x11unreachable_nodes\x18\x01 \x03(\x04R\x10unreachableNodes\"T\n\x15SetPermissionsRequest\x12;\n\npermission\x18\x01 \x01(\x0b2\x1b.warren.admin.v1.PermissionR\npermission\"E\n\x16SetPermissionsResponse\x12+\n\x11unreachable_nodes\x18\x01 \x03(\x04R\x10unreachableNodes\"C\n\x17ClearPermissionsRequest\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x14\n\x05vhost\x18\x02 \x01(\tR\x05vhost\"G\n\x18ClearPermissionsResponse\x12+\n\x11unreachable_nodes\x18\x01 \x03(\x04R\x10unreachableNodes\"B\n\x16ListPermissionsRequest\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x14\n\x05vhost\x18\x02 \x01(\tR\x05vhost\"X\n\x17ListPermissionsResponse\x12=\n\x0bpermissions\x18\x01 \x03(\x0b2\x1b.warren.admin.v1.PermissionR\x0bpermissions\"~\n\nPermission\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x14\n\x05vhost\x18\x02 \x01(\tR\x05vhost\x12\x1c\n\tconfigure\x18\x03 \x01(\tR\tconfigure\x12\x14\n\x05write\x18\x04 \x01(\tR\x05write\x12\x12\n\x04read\x18\x05 \x01(\tR\x04read\"T\n\rExportRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12-\n\x12internal_exchanges\x18\x02 \x01(\x08R\x11internalExchanges\"a\n\x0eExportResponse\x12\x16\n\x05chunk\x18\x01 \x01(\x0cH\x00R\x05chunk\x12/\n\x04done\x18\x02 \x01(\x0b2\x19.warren.admin.v1.ExportedH\x00R\x04doneB\x06\n\x04part\":\n\x08Exported\x12\x18\n\x07objects\x18\x01 \x01(\x04R\x07objects\x12\x14\n\x05notes\x18\x02 \x03(\tR\x05notes\"k\n\rImportRequest\x12:\n\x07options\x18\x01 \x01(\x0b2\x1e.warren.admin.v1.ImportOptionsH\x00R\x07options\x12\x16\n\x05chunk\x18\x02 \x01(\x0cH\x00R\x05chunkB\x06\n\x04part\"l\n\rImportOptions\x12\x17\n\x07dry_run\x18\x01 \x01(\x08R\x06dryRun\x12\x14\n\x05prune\x18\x02 \x01(\x08R\x05prune\x12\x14\n\x05vhost\x18\x03 \x01(\tR\x05vhost\x12\x16\n\x06strict\x18\x04 \x01(\x08R\x06strict\"\xc0\x01\n\x0eImportResponse\x124\n\x07entries\x18\x01 \x01(\x0b2\x18.warren.admin.v1.EntriesH\x00R\x07entries\x127\n\x08progress\x18\x02 \x01(\x0b2\x19.warren.admin.v1.ProgressH\x00R\x08progress\x127\n\x06result\x18\x03 \x01(\x0b2\x1d.warren.admin.v1.ImportResultH\x00R\x06resultB\x06\n\x04part\";\n\x07Entries\x120\n\x07entries\x18\x01 \x03(\x0b2\x16.warren.admin.v1.EntryR\x07entries\"\x8c\x01\n\x05Entry\x12/\n\x06action\x18\x01 \x01(\x0e2\x17.warren.admin.v1.ActionR\x06action\x12\x12\n\x04kind\x18\x02 \x01(\tR\x04kind\x12\x14\n\x05vhost\x18\x03 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x04 \x01(\tR\x04name\x12\x14\n\x05cause\x18\x05 \x01(\tR\x05cause\"4\n\x08Progress\x12\x12\n\x04done\x18\x01 \x01(\rR\x04done\x12\x14\n\x05total\x18\x02 \x01(\rR\x05total\"\x8f\x02\n\x0cImportResult\x12\x18\n\x07created\x18\x01 \x01(\x04R\x07created\x12\x18\n\x07changed\x18\x02 \x01(\x04R\x07changed\x12\x18\n\x07deleted\x18\x03 \x01(\x04R\x07deleted\x12\x12\n\x04same\x18\x04 \x01(\x04R\x04same\x122\n\x07blocked\x18\x05 \x03(\x0b2\x18.warren.admin.v1.BlockedR\x07blocked\x12\x14\n\x05notes\x18\x06 \x03(\tR\x05notes\x12\x17\n\x07dry_run\x18\x07 \x01(\x08R\x06dryRun\x12(\n\romitted_links\x18\x08 \x01(\x04H\x00R\x0comittedLinks\x88\x01\x01B\x10\n\x0e_omitted_links\"3\n\x07Blocked\x12\x12\n\x04unit\x18\x01 \x01(\tR\x04unit\x12\x14\n\x05cause\x18\x02 \x01(\tR\x05cause\"g\n\x0bDiffRequest\x128\n\x07options\x18\x01 \x01(\x0b2\x1c.warren.admin.v1.DiffOptionsH\x00R\x07options\x12\x16\n\x05chunk\x18\x02 \x01(\x0cH\x00R\x05chunkB\x06\n\x04part\"#\n\x0bDiffOptions\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\"M\n\x0cDiffResponse\x12=\n\x0bdifferences\x18\x01 \x03(\x0b2\x1b.warren.admin.v1.DifferenceR\x0bdifferences\"\x93\x01\n\nDifference\x12/\n\x06change\x18\x01 \x01(\x0e2\x17.warren.admin.v1.ChangeR\x06change\x12\x12\n\x04kind\x18\x02 \x01(\tR\x04kind\x12\x14\n\x05vhost\x18\x03 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x04 \x01(\tR\x04name\x12\x16\n\x06fields\x18\x05 \x03(\tR\x06fields\"\xcf\x01\n\x0fStartJobRequest\x12=\n\x06create\x18\x01 \x01(\x0b2#.warren.admin.v1.CreateWithMessagesH\x00R\x06create\x128\n\x06verify\x18\x02 \x01(\x0b2\x1e.warren.admin.v1.VerifyRequestH\x00R\x06verify\x12<\n\x07restore\x18\x03 \x01(\x0b2 .warren.admin.v1.RestoreMessagesH\x00R\x07restoreB\x05\n\x03job\"(\n\x12CreateWithMessages\x12\x12\n\x04full\x18\x01 \x01(\x08R\x04full\"\xc7\x02\n\x0fRestoreMessages\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12>\n\tselection\x18\x02 \x01(\x0b2 .warren.admin.v1.BackupSelectionR\tselection\x12\x17\n\x07dry_run\x18\x03 \x01(\x08R\x06dryRun\x12\x1d\n\nshift_time\x18\x04 \x01(\x08R\tshiftTime\x12!\n\x0cskip_corrupt\x18\x05 \x01(\x08R\x0bskipCorrupt\x12)\n\x10allow_duplicates\x18\x06 \x01(\x08R\x0fallowDuplicates\x12-\n\x12assume_definitions\x18\x07 \x01(\x08R\x11assumeDefinitions\x12+\n\x11allow_unencrypted\x18\x08 \x01(\x08R\x10allowUnencrypted\"M\n\x0fBackupSelection\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x14\n\x05queue\x18\x02 \x01(\tR\x05queue\x12\x0e\n\x02to\x18\x03 \x01(\tR\x02to\"@\n\x10StartJobResponse\x12,\n\x03job\x18\x01 \x01(\x0b2\x1a.warren.admin.v1.BackupJobR\x03job\"3\n\x0fListJobsRequest\x12\x17\n\x04node\x18\x01 \x01(\x04H\x00R\x04node\x88\x01\x01B\x07\n\x05_node\"B\n\x10ListJobsResponse\x12.\n\x04jobs\x18\x01 \x03(\x0b2\x1a.warren.admin.v1.BackupJobR\x04jobs\"\xf1\x03\n\tBackupJob\x12\x0e\n\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n\x04node\x18\x02 \x01(\x04R\x04node\x12\x16\n\x06action\x18\x03 \x01(\tR\x06action\x12\x17\n\x07dry_run\x18\x04 \x01(\x08R\x06dryRun\x12\x1d\n\nstarted_by\x18\x05 \x01(\tR\tstartedBy\x12\x1d\n\nstarted_ms\x18\x06 \x01(\x04R\tstartedMs\x12\x1e\n\x08ended_ms\x18\x07 \x01(\x04H\x00R\x07endedMs\x88\x01\x01\x12\x16\n\x06backup\x18\x08 \x01(\tR\x06backup\x12\x16\n\x06queues\x18\t \x01(\x04R\x06queues\x12\x1a\n\x08messages\x18\n \x01(\x04R\x08messages\x12\x12\n\x04done\x18\x0b \x01(\x04R\x04done\x12\x18\n\x07skipped\x18\x0c \x01(\x04R\x07skipped\x12\x18\n\x07expired\x18\r \x01(\x04R\x07expired\x12\x14\n\x05bytes\x18\x0e \x01(\x04R\x05bytes\x12\x16\n\x06faults\x18\x0f \x03(\tR\x06faults\x12\x14\n\x05error\x18\x10 \x01(\tR\x05error\x12\x1c\n\tdiscarded\x18\x11 \x01(\x04R\tdiscarded\x12\x14\n\x05notes\x18\x12 \x03(\tR\x05notes\x12\x18\n\x07waiting\x18\x13 \x01(\tR\x07waitingB\x0b\n\t_ended_ms\"\x0f\n\rCreateRequest\"E\n\x0eCreateResponse\x123\n\x06backup\x18\x01 \x01(\x0b2\x1b.warren.admin.v1.BackupInfoR\x06backup\"\r\n\x0bListRequest\"\x82\x01\n\x0cListResponse\x12\x16\n\x06folder\x18\x01 \x01(\tR\x06folder\x125\n\x07backups\x18\x02 \x03(\x0b2\x1b.warren.admin.v1.BackupInfoR\x07backups\x12#\n\rmissing_nodes\x18\x03 \x03(\x04R\x0cmissingNodes\"\xb5\x02\n\nBackupInfo\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n\ncreated_ms\x18\x02 \x01(\x04R\tcreatedMs\x12\x14\n\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x18\n\x07objects\x18\x04 \x01(\x04R\x07objects\x12\x14\n\x05fault\x18\x05 \x01(\tR\x05fault\x12#\n\rother_cluster\x18\x06 \x01(\x08R\x0cotherCluster\x12\x14\n\x05nodes\x18\x07 \x03(\x04R\x05nodes\x12\x1c\n\tencrypted\x18\x08 \x01(\x08R\tencrypted\x12;\n\x08messages\x18\t \x01(\x0b2\x1f.warren.admin.v1.BackupMessagesR\x08messages\x12\x18\n\x07warning\x18\n \x01(\tR\x07warning\"u\n\x0eBackupMessages\x12\x14\n\x05count\x18\x01 \x01(\x04R\x05count\x12\x16\n\x06queues\x18\x02 \x01(\x04R\x06queues\x12\x14\n\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x1f\n\x0badded_bytes\x18\x04 \x01(\x04R\naddedBytes\"P\n\rVerifyRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12+\n\x11allow_unencrypted\x18\x02 \x01(\x08R\x10allowUnencrypted\"s\n\x0eVerifyResponse\x123\n\x06backup\x18\x01 \x01(\x0b2\x1b.warren.admin.v1.BackupInfoR\x06backup\x12\x16\n\x06faults\x18\x02 \x03(\tR\x06faults\x12\x14\n\x05notes\x18\x03 \x03(\tR\x05notes\"\x84\x02\n\x0eRestoreRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x17\n\x07dry_run\x18\x02 \x01(\x08R\x06dryRun\x12\x14\n\x05prune\x18\x03 \x01(\x08R\x05prune\x12>\n\tselection\x18\x04 \x01(\x0b2 .warren.admin.v1.BackupSelectionR\tselection\x12#\n\rwithout_links\x18\x05 \x01(\x08R\x0cwithoutLinks\x12\x1d\n\nlinks_only\x18\x06 \x01(\x08R\tlinksOnly\x12+\n\x11allow_unencrypted\x18\x07 \x01(\x08R\x10allowUnencrypted\"\x7f\n\x17AddAdministratorRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12/\n\x13certificate_request\x18\x02 \x01(\x0cR\x12certificateRequest\x12\x1f\n\x0bttl_seconds\x18\x03 \x01(\x04R\nttlSeconds\"j\n\x18AddAdministratorResponse\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\x12 \n\x0bcertificate\x18\x02 \x01(\x0cR\x0bcertificate\x12\x1c\n\tauthority\x18\x03 \x01(\x0cR\tauthority\"\x1b\n\x19ListAdministratorsRequest\"d\n\x1aListAdministratorsResponse\x12F\n\x0eadministrators\x18\x01 \x03(\x0b2\x1e.warren.admin.v1.AdministratorR\x0eadministrators\"\x86\x01\n\rAdministrator\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12\x17\n\x07made_ms\x18\x03 \x01(\x04R\x06madeMs\x12\x19\n\x08until_ms\x18\x04 \x01(\x04R\x07untilMs\x12\x1d\n\nrevoked_ms\x18\x05 \x01(\x04R\trevokedMs\"B\n\x1aRevokeAdministratorRequest\x12$\n\radministrator\x18\x01 \x01(\tR\radministrator\"d\n\x1bRevokeAdministratorResponse\x12\x18\n\x07warning\x18\x01 \x01(\tR\x07warning\x12+\n\x11unreachable_nodes\x18\x02 \x03(\x04R\x10unreachableNodes\"\x83\x01\n\x12SearchAuditRequest\x124\n\x06filter\x18\x01 \x01(\x0b2\x1c.warren.admin.v1.AuditFilterR\x06filter\x12!\n\x0cnewest_first\x18\x02 \x01(\x08R\x0bnewestFirst\x12\x14\n\x05limit\x18\x03 \x01(\x04R\x05limit\"\xe3\x01\n\x0bAuditFilter\x12\x19\n\x08since_ms\x18\x01 \x01(\x04R\x07sinceMs\x12\x1e\n\x08until_ms\x18\x02 \x01(\x04H\x00R\x07untilMs\x88\x01\x01\x12\x12\n\x04user\x18\x03 \x01(\tR\x04user\x12\x18\n\x07address\x18\x04 \x01(\tR\x07address\x12\x16\n\x06action\x18\x05 \x01(\tR\x06action\x12\x14\n\x05vhost\x18\x06 \x01(\tR\x05vhost\x12\x16\n\x06object\x18\x07 \x01(\tR\x06object\x12\x18\n\x07outcome\x18\x08 \x01(\tR\x07outcomeB\x0b\n\t_until_ms\"]\n\x13SearchAuditResponse\x12\x18\n\x07records\x18\x01 \x03(\tR\x07records\x12,\n\x03end\x18\x02 \x01(\x0b2\x1a.warren.admin.v1.SearchEndR\x03end\"h\n\tSearchEnd\x126\n\x07missing\x18\x01 \x03(\x0b2\x1c.warren.admin.v1.MissingNodeR\x07missing\x12#\n\rdamaged_lines\x18\x02 \x01(\x04R\x0cdamagedLines\"K\n\x0bMissingNode\x12\x12\n\x04node\x18\x01 \x01(\x04R\x04node\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n\x05cause\x18\x03 \x01(\tR\x05cause\"\x9a\x03\n\x14ExplainAccessRequest\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x1f\n\x08password\x18\x02 \x01(\tH\x00R\x08password\x88\x01\x01\x12\x19\n\x05vhost\x18\x03 \x01(\tH\x01R\x05vhost\x88\x01\x01\x12\x1e\n\npermission\x18\x04 \x01(\tR\npermission\x12\x19\n\x05queue\x18\x05 \x01(\tH\x02R\x05queue\x88\x01\x01\x12\x1f\n\x08exchange\x18\x06 \x01(\tH\x03R\x08exchange\x88\x01\x01\x12$\n\x0brouting_key\x18\x07 \x01(\tH\x04R\nroutingKey\x88\x01\x01\x12 \n\tclient_id\x18\x08 \x01(\tH\x05R\x08clientId\x88\x01\x01\x12\x1d\n\x07address\x18\t \x01(\tH\x06R\x07address\x88\x01\x01\x12\x17\n\x07for_api\x18\n \x01(\x08R\x06forApiB\x0b\n\t_passwordB\x08\n\x06_vhostB\x08\n\x06_queueB\x0b\n\t_exchangeB\x0e\n\x0c_routing_keyB\x0c\n\n_client_idB\n\n\x08_address\"\xcf\x01\n\x15ExplainAccessResponse\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x12\n\x04tags\x18\x02 \x03(\tR\x04tags\x12\'\n\rexpires_at_ms\x18\x03 \x01(\x04H\x00R\x0bexpiresAtMs\x88\x01\x01\x12\x14\n\x05steps\x18\x04 \x03(\tR\x05steps\x12=\n\tdecisions\x18\x05 \x03(\x0b2\x1f.warren.admin.v1.AccessDecisionR\tdecisionsB\x10\n\x0e_expires_at_ms\"t\n\x0eAccessDecision\x12\x16\n\x06action\x18\x01 \x01(\tR\x06action\x12\x18\n\x07backend\x18\x02 \x01(\tR\x07backend\x12\x18\n\x07allowed\x18\x03 \x01(\x08R\x07allowed\x12\x16\n\x06reason\x18\x04 \x01(\tR\x06reason\">\n\x14ConfigureNodeRequest\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value\"\x11\n\x0fStopNodeRequest\"\x15\n\x13ListFindingsRequest\"F\n\x14ListFindingsResponse\x12.\n\x06checks\x18\x01 \x03(\x0b2\x16.warren.admin.v1.CheckR\x06checks\"\x9a\x01\n\x05Check\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n\x08category\x18\x02 \x01(\tR\x08category\x12\x19\n\x08is_error\x18\x03 \x01(\x08R\x07isError\x12\x10\n\x03fix\x18\x04 \x01(\tR\x03fix\x124\n\x08findings\x18\x05 \x03(\x0b2\x18.warren.admin.v1.FindingR\x08findings\"=\n\x07Finding\x12\x18\n\x07subject\x18\x01 \x01(\tR\x07subject\x12\x18\n\x07message\x18\x02 \x01(\tR\x07message\"\x15\n\x13DescribeNodeRequest\"\x1b\n\x19ReloadCertificatesRequest\"\xa3\x05\n\x0fNodeDescription\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n\x07version\x18\x02 \x01(\tR\x07version\x12\x10\n\x03pid\x18\x03 \x01(\rR\x03pid\x12\x18\n\x07running\x18\x04 \x01(\x08R\x07running\x12\x18\n\x07serving\x18\x05 \x01(\x08R\x07serving\x12\x16\n\x06alarms\x18\x06 \x03(\tR\x06alarms\x127\n\tlisteners\x18\x07 \x03(\x0b2\x19.warren.admin.v1.ListenerR\tlisteners\x12 \n\x0bconnections\x18\x08 \x01(\x04R\x0bconnections\x12%\n\x0eresident_bytes\x18\t \x01(\x04R\rresidentBytes\x121\n\x12memory_limit_bytes\x18\n \x01(\x04H\x00R\x10memoryLimitBytes\x88\x01\x01\x126\n\x15disk_free_limit_bytes\x18\x0b \x01(\x04H\x01R\x12diskFreeLimitBytes\x88\x01\x01\x12*\n\x0eexpected_nodes\x18\x0c \x01(\rH\x02R\rexpectedNodes\x88\x01\x01\x12\x1b\n\tuptime_ms\x18\r \x01(\x04R\x08uptimeMs\x12+\n\x0fdisk_free_bytes\x18\x0e \x01(\x04H\x03R\rdiskFreeBytes\x88\x01\x01\x12\x19\n\x08data_dir\x18\x0f \x01(\tR\x07dataDir\x12\x16\n\x06vhosts\x18\x10 \x01(\x04R\x06vhosts\x12\x16\n\x06queues\x18\x11 \x01(\x04R\x06queuesB\x15\n\x13_memory_limit_bytesB\x18\n\x16_disk_free_limit_bytesB\x11\n\x0f_expected_nodesB\x12\n\x10_disk_free_bytes\"\x8b\x01\n\x08Listener\x12\x1a\n\x08protocol\x18\x01 \x01(\tR\x08protocol\x12\x18\n\x07address\x18\x02 \x01(\tR\x07address\x122\n\x12certificate_expiry\x18\x03 \x01(\x03H\x00R\x11certificateExpiry\x88\x01\x01B\x15\n\x13_certificate_expiry*\x87\x01\n\tNodeState\x12\x1a\n\x16NODE_STATE_UNSPECIFIED\x10\x00\x12\x15\n\x11NODE_STATE_ACTIVE\x10\x01\x12\x17\n\x13NODE_STATE_DRAINING\x10\x02\x12\x16\n\x12NODE_STATE_LEAVING\x10\x03\x12\x16\n\x12NODE_STATE_REMOVED\x10\x04*\x7f\n\nQueueOrder\x12\x1b\n\x17QUEUE_ORDER_UNSPECIFIED\x10\x00\x12\x18\n\x14QUEUE_ORDER_MESSAGES\x10\x01\x12\x1c\n\x18QUEUE_ORDER_PUBLISH_RATE\x10\x02\x12\x1c\n\x18QUEUE_ORDER_DELIVER_RATE\x10\x03*\x81\x01\n\x07AckMode\x12\x18\n\x14ACK_MODE_UNSPECIFIED\x10\x00\x12\x14\n\x10ACK_MODE_REQUEUE\x10\x01\x12\x10\n\x0cACK_MODE_ACK\x10\x02\x12\x1f\n\x1bACK_MODE_REJECT_AND_REQUEUE\x10\x03\x12\x13\n\x0fACK_MODE_REJECT\x10\x04*\x86\x01\n\x06Action\x12\x16\n\x12ACTION_UNSPECIFIED\x10\x00\x12\x11\n\rACTION_CREATE\x10\x01\x12\x11\n\rACTION_CHANGE\x10\x02\x12\x13\n\x0fACTION_CONFLICT\x10\x03\x12\x16\n\x12ACTION_UNSUPPORTED\x10\x04\x12\x11\n\rACTION_DELETE\x10\x05*Z\n\x06Change\x12\x16\n\x12CHANGE_UNSPECIFIED\x10\x00\x12\x10\n\x0cCHANGE_ADDED\x10\x01\x12\x12\n\x0eCHANGE_REMOVED\x10\x02\x12\x12\n\x0eCHANGE_CHANGED\x10\x032\xa3\x0f\n\x07Cluster\x12^\n\rClusterStatus\x12%.warren.admin.v1.ClusterStatusRequest\x1a&.warren.admin.v1.ClusterStatusResponse\x12G\n\nCreateMute\x12\".warren.admin.v1.CreateMuteRequest\x1a\x15.warren.admin.v1.Mute\x12U\n\nDeleteMute\x12\".warren.admin.v1.DeleteMuteRequest\x1a#.warren.admin.v1.DeleteMuteResponse\x12L\n\x0bWatchEvents\x12#.warren.admin.v1.WatchEventsRequest\x1a\x16.warren.admin.v1.Event0\x01\x12d\n\x0fCreateJoinToken\x12\'.warren.admin.v1.CreateJoinTokenRequest\x1a(.warren.admin.v1.CreateJoinTokenResponse\x12a\n\x0eListJoinTokens\x12&.warren.admin.v1.ListJoinTokensRequest\x1a\'.warren.admin.v1.ListJoinTokensResponse\x12d\n\x0fRevokeJoinToken\x12\'.warren.admin.v1.RevokeJoinTokenRequest\x1a(.warren.admin.v1.RevokeJoinTokenResponse\x12P\n\x0cGetAuthority\x12$.warren.admin.v1.GetAuthorityRequest\x1a\x1a.warren.admin.v1.Authority\x12V\n\x0fRotateAuthority\x12\'.warren.admin.v1.RotateAuthorityRequest\x1a\x1a.warren.admin.v1.Authority\x12L\n\x07AddNode\x12\x1f.warren.admin.v1.AddNodeRequest\x1a .warren.admin.v1.AddNodeResponse\x12O\n\tDrainNode\x12!.warren.admin.v1.DrainNodeRequest\x1a\x1d.warren.admin.v1.WorkProgress0\x01\x12U\n\nResumeNode\x12\".warren.admin.v1.ResumeNodeRequest\x1a#.warren.admin.v1.ResumeNodeResponse\x12Q\n\nRemoveNode\x12\".warren.admin.v1.RemoveNodeRequest\x1a\x1d.warren.admin.v1.WorkProgress0\x01\x12S\n\x0bReplaceNode\x12#.warren.admin.v1.ReplaceNodeRequest\x1a\x1d.warren.admin.v1.WorkProgress0\x01\x12^\n\rResizeCluster\x12%.warren.admin.v1.ResizeClusterRequest\x1a&.warren.admin.v1.ResizeClusterResponse\x12U\n\nListShards\x12\".warren.admin.v1.ListShardsRequest\x1a#.warren.admin.v1.ListShardsResponse\x12S\n\x0bMoveReplica\x12#.warren.admin.v1.MoveReplicaRequest\x1a\x1d.warren.admin.v1.WorkProgress0\x01\x12Y\n\x0eTransferLeader\x12&.warren.admin.v1.TransferLeaderRequest\x1a\x1d.warren.admin.v1.WorkProgress0\x01\x12R\n\tRebalance\x12!.warren.admin.v1.RebalanceRequest\x1a\".warren.admin.v1.RebalanceResponse\x12a\n\x0eRecoverCluster\x12&.warren.admin.v1.RecoverClusterRequest\x1a\'.warren.admin.v1.RecoverClusterResponse\x12[\n\x0cRecoverShard\x12$.warren.admin.v1.RecoverShardRequest\x1a%.warren.admin.v1.RecoverShardResponse\x12X\n\x0bPredictLoss\x12#.warren.admin.v1.PredictLossRequest\x1a$.warren.admin.v1.PredictLossResponse2\xc2\x06\n\x06Vhosts\x12O\n\x08AddVhost\x12 .warren.admin.v1.AddVhostRequest\x1a!.warren.admin.v1.AddVhostResponse\x12X\n\x0bChangeVhost\x12#.warren.admin.v1.ChangeVhostRequest\x1a$.warren.admin.v1.ChangeVhostResponse\x12X\n\x0bDeleteVhost\x12#.warren.admin.v1.DeleteVhostRequest\x1a$.warren.admin.v1.DeleteVhostResponse\x12U\n\nListVhosts\x12\".warren.admin.v1.ListVhostsRequest\x1a#.warren.admin.v1.ListVhostsResponse\x12a\n\x0eSetVhostLimits\x12&.warren.admin.v1.SetVhostLimitsRequest\x1a\'.warren.admin.v1.SetVhostLimitsResponse\x12d\n\x0fSetVhostTracing\x12\'.warren.admin.v1.SetVhostTracingRequest\x1a(.warren.admin.v1.SetVhostTracingResponse\x12W\n\nListQueues\x12$.warren.admin.v1.ListContentsRequest\x1a#.warren.admin.v1.ListQueuesResponse\x12]\n\rListExchanges\x12$.warren.admin.v1.ListContentsRequest\x1a&.warren.admin.v1.ListExchangesResponse\x12[\n\x0cListBindings\x12$.warren.admin.v1.ListContentsRequest\x1a%.warren.admin.v1.ListBindingsResponse2\xaf\x02\n\nParameters\x12[\n\x0cSetParameter\x12$.warren.admin.v1.SetParameterRequest\x1a%.warren.admin.v1.SetParameterResponse\x12a\n\x0eClearParameter\x12&.warren.admin.v1.ClearParameterRequest\x1a\'.warren.admin.v1.ClearParameterResponse\x12a\n\x0eListParameters\x12&.warren.admin.v1.ListParametersRequest\x1a\'.warren.admin.v1.ListParametersResponse2\xdf\x04\n\x05Links\x12g\n\x10SetLinkParameter\x12(.warren.admin.v1.SetLinkParameterRequest\x1a).warren.admin.v1.SetLinkParameterResponse\x12m\n\x12ClearLinkParameter\x12*.warren.admin.v1.ClearLinkParameterRequest\x1a+.warren.admin.v1.ClearLinkParameterResponse\x12m\n\x12ListLinkParameters\x12*.warren.admin.v1.ListLinkParametersRequest\x1a+.warren.admin.v1.ListLinkParametersResponse\x12R\n\tListLinks\x12!.warren.admin.v1.ListLinksRequest\x1a\".warren.admin.v1.ListLinksResponse\x12X\n\x0bRestartLink\x12#.warren.admin.v1.RestartLinkRequest\x1a$.warren.admin.v1.RestartLinkResponse\x12a\n\x0eDescribeQueues\x12&.warren.admin.v1.DescribeQueuesRequest\x1a\'.warren.admin.v1.DescribeQueuesResponse2\xf5\x02\n\x08Policies\x12R\n\tSetPolicy\x12!.warren.admin.v1.SetPolicyRequest\x1a\".warren.admin.v1.SetPolicyResponse\x12X\n\x0bClearPolicy\x12#.warren.admin.v1.ClearPolicyRequest\x1a$.warren.admin.v1.ClearPolicyResponse\x12[\n\x0cListPolicies\x12$.warren.admin.v1.ListPoliciesRequest\x1a%.warren.admin.v1.ListPoliciesResponse\x12^\n\rPreviewPolicy\x12%.warren.admin.v1.PreviewPolicyRequest\x1a&.warren.admin.v1.PreviewPolicyResponse2\x94\x03\n\nStatistics\x12M\n\x0bGetOverview\x12#.warren.admin.v1.GetOverviewRequest\x1a\x19.warren.admin.v1.Overview\x12f\n\x0fListQueueStatus\x12\'.warren.admin.v1.ListQueueStatusRequest\x1a(.warren.admin.v1.ListQueueStatusResponse0\x01\x12f\n\x0fListConnections\x12\'.warren.admin.v1.ListConnectionsRequest\x1a(.warren.admin.v1.ListConnectionsResponse0\x01\x12g\n\x10CloseConnections\x12(.warren.admin.v1.CloseConnectionsRequest\x1a).warren.admin.v1.CloseConnectionsResponse2\x95\x02\n\x08Messages\x12L\n\x07Publish\x12\x1f.warren.admin.v1.PublishRequest\x1a .warren.admin.v1.PublishResponse\x12\\\n\x0bGetMessages\x12#.warren.admin.v1.GetMessagesRequest\x1a$.warren.admin.v1.GetMessagesResponse(\x010\x01\x12]\n\x0cMoveMessages\x12$.warren.admin.v1.MoveMessagesRequest\x1a%.warren.admin.v1.MoveMessagesResponse0\x012\xb1\x05\n\x06Queues\x12U\n\nPurgeQueue\x12\".warren.admin.v1.PurgeQueueRequest\x1a#.warren.admin.v1.PurgeQueueResponse\x12X\n\x0bDeleteQueue\x12#.warren.admin.v1.DeleteQueueRequest\x1a$.warren.admin.v1.DeleteQueueResponse\x12[\n\x0cListMessages\x12$.warren.admin.v1.ListMessagesRequest\x1a%.warren.admin.v1.ListMessagesResponse\x12a\n\x0eSearchMessages\x12&.warren.admin.v1.SearchMessagesRequest\x1a\'.warren.admin.v1.SearchMessagesResponse\x12d\n\x0fDiscardMessages\x12\'.warren.admin.v1.DiscardMessagesRequest\x1a(.warren.admin.v1.DiscardMessagesResponse\x12j\n\x11ListStreamOffsets\x12).warren.admin.v1.ListStreamOffsetsRequest\x1a*.warren.admin.v1.ListStreamOffsetsResponse\x12d\n\x0fSetStreamOffset\x12\'.warren.admin.v1.SetStreamOffsetRequest\x1a(.warren.admin.v1.SetStreamOffsetResponse2\x9c\t\n\x05Users\x12L\n\x07AddUser\x12\x1f.warren.admin.v1.AddUserRequest\x1a .warren.admin.v1.AddUserResponse\x12a\n\x0eChangePassword\x12&.warren.admin.v1.ChangePasswordRequest\x1a\'.warren.admin.v1.ChangePasswordResponse\x12U\n\nDeleteUser\x12\".warren.admin.v1.DeleteUserRequest\x1a#.warren.admin.v1.DeleteUserResponse\x12R\n\tListUsers\x12!.warren.admin.v1.ListUsersRequest\x1a\".warren.admin.v1.ListUsersResponse\x12L\n\x07SetTags\x12\x1f.warren.admin.v1.SetTagsRequest\x1a .warren.admin.v1.SetTagsResponse\x12^\n\rSetUserLimits\x12%.warren.admin.v1.SetUserLimitsRequest\x1a&.warren.admin.v1.SetUserLimitsResponse\x12a\n\x0eSetPermissions\x12&.warren.admin.v1.SetPermissionsRequest\x1a\'.warren.admin.v1.SetPermissionsResponse\x12g\n\x10ClearPermissions\x12(.warren.admin.v1.ClearPermissionsRequest\x1a).warren.admin.v1.ClearPermissionsResponse\x12d\n\x0fListPermissions\x12\'.warren.admin.v1.ListPermissionsRequest\x1a(.warren.admin.v1.ListPermissionsResponse\x12m\n\x12SetTopicPermission\x12*.warren.admin.v1.SetTopicPermissionRequest\x1a+.warren.admin.v1.SetTopicPermissionResponse\x12s\n\x14ClearTopicPermission\x12,.warren.admin.v1.ClearTopicPermissionRequest\x1a-.warren.admin.v1.ClearTopicPermissionResponse\x12s\n\x14ListTopicPermissions\x12,.warren.admin.v1.ListTopicPermissionsRequest\x1a-.warren.admin.v1.ListTopicPermissionsResponse2\xf2\x01\n\x0bDefinitions\x12K\n\x06Export\x12\x1e.warren.admin.v1.ExportRequest\x1a\x1f.warren.admin.v1.ExportResponse0\x01\x12M\n\x06Import\x12\x1e.warren.admin.v1.ImportRequest\x1a\x1f.warren.admin.v1.ImportResponse(\x010\x01\x12G\n\x04Diff\x12\x1c.warren.admin.v1.DiffRequest\x1a\x1d.warren.admin.v1.DiffResponse(\x010\x012\xd4\x03\n\x06Backup\x12I\n\x06Create\x12\x1e.warren.admin.v1.CreateRequest\x1a\x1f.warren.admin.v1.CreateResponse\x12C\n\x04List\x12\x1c.warren.admin.v1.ListRequest\x1a\x1d.warren.admin.v1.ListResponse\x12I\n\x06Verify\x12\x1e.warren.admin.v1.VerifyRequest\x1a\x1f.warren.admin.v1.VerifyResponse\x12M\n\x07Restore\x12\x1f.warren.admin.v1.RestoreRequest\x1a\x1f.warren.admin.v1.ImportResponse0\x01\x12O\n\x08StartJob\x12 .warren.admin.v1.StartJobRequest\x1a!.warren.admin.v1.StartJobResponse\x12O\n\x08ListJobs\x12 .warren.admin.v1.ListJobsRequest\x1a!.warren.admin.v1.ListJobsResponse2\xda\x02\n\x0eAdministrators\x12g\n\x10AddAdministrator\x12(.warren.admin.v1.AddAdministratorRequest\x1a).warren.admin.v1.AddAdministratorResponse\x12m\n\x12ListAdministrators\x12*.warren.admin.v1.ListAdministratorsRequest\x1a+.warren.admin.v1.ListAdministratorsResponse\x12p\n\x13RevokeAdministrator\x12+.warren.admin.v1.RevokeAdministratorRequest\x1a,.warren.admin.v1.RevokeAdministratorResponse2c\n\x05Audit\x12Z\n\x0bSearchAudit\x12#.warren.admin.v1.SearchAuditRequest\x1a$.warren.admin.v1.SearchAuditResponse0\x012\xb0\x04\n\x0bDiagnostics\x12V\n\x0cDescribeNode\x12$.warren.admin.v1.DescribeNodeRequest\x1a .warren.admin.v1.NodeDescription\x12b\n\x12ReloadCertificates\x12*.warren.admin.v1.ReloadCertificatesRequest\x1a .warren.admin.v1.NodeDescription\x12X\n\rConfigureNode\x12%.warren.admin.v1.ConfigureNodeRequest\x1a .warren.admin.v1.NodeDescription\x12N\n\x08StopNode\x12 .warren.admin.v1.StopNodeRequest\x1a .warren.admin.v1.NodeDescription\x12[\n\x0cListFindings\x12$.warren.admin.v1.ListFindingsRequest\x1a%.warren.admin.v1.ListFindingsResponse\x12^\n\rExplainAccess\x12%.warren.admin.v1.ExplainAccessRequest\x1a&.warren.admin.v1.ExplainAccessResponseb\x06proto3";
+pub const DESCRIPTORS: &[u8] = b"\n\xd3\xde\x02\n\x1bwarren/admin/v1/admin.proto\x12\x0fwarren.admin.v1\"M\n\x14ResizeClusterRequest\x12\x14\n\x05nodes\x18\x01 \x01(\rR\x05nodes\x12\x1f\n\x0bshrink_only\x18\x02 \x01(\x08R\nshrinkOnly\"G\n\x15ResizeClusterResponse\x12\x1a\n\x08finished\x18\x01 \x01(\x08R\x08finished\x12\x12\n\x04text\x18\x02 \x01(\tR\x04text\"\x16\n\x14ClusterStatusRequest\"\x97\x04\n\x15ClusterStatusResponse\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x0e\n\x02id\x18\x02 \x01(\tR\x02id\x12\x18\n\x07version\x18\x03 \x01(\rR\x07version\x12\x16\n\x06shards\x18\x04 \x01(\rR\x06shards\x12\x1f\n\x0banswered_by\x18\x05 \x01(\x04R\nansweredBy\x121\n\x05nodes\x18\x06 \x03(\x0b2\x1b.warren.admin.v1.NodeStatusR\x05nodes\x12%\n\x0eshards_settled\x18\x07 \x01(\rR\rshardsSettled\x12#\n\rshards_moving\x18\x08 \x01(\rR\x0cshardsMoving\x122\n\x15shards_without_leader\x18\t \x01(\rR\x13shardsWithoutLeader\x12\'\n\x0fshards_degraded\x18\n \x01(\rR\x0eshardsDegraded\x12\x18\n\x07settled\x18\x0b \x01(\x08R\x07settled\x12#\n\rconfirm_disks\x18\x0c \x01(\rR\x0cconfirmDisks\x124\n\x08problems\x18\r \x03(\x0b2\x18.warren.admin.v1.ProblemR\x08problems\x126\n\x06health\x18\x0e \x01(\x0b2\x1e.warren.admin.v1.ClusterHealthR\x06health\"\xd0\x03\n\rClusterHealth\x12\x16\n\x06status\x18\x01 \x01(\tR\x06status\x12)\n\x10shards_available\x18\x02 \x01(\rR\x0fshardsAvailable\x12C\n\x1eshards_with_reduced_redundancy\x18\x03 \x01(\rR\x1bshardsWithReducedRedundancy\x12\'\n\x0fshards_changing\x18\x04 \x01(\rR\x0eshardsChanging\x12-\n\x12shards_unavailable\x18\x05 \x01(\rR\x11shardsUnavailable\x124\n\x08problems\x18\x06 \x03(\x0b2\x18.warren.admin.v1.ProblemR\x08problems\x12\x18\n\x07omitted\x18\x07 \x01(\x04R\x07omitted\x122\n\x07changes\x18\x08 \x03(\x0b2\x18.warren.admin.v1.ProblemR\x07changes\x12.\n\x05muted\x18\t \x03(\x0b2\x18.warren.admin.v1.ProblemR\x05muted\x12+\n\x05mutes\x18\n \x03(\x0b2\x15.warren.admin.v1.MuteR\x05mutes\"\xf9\x02\n\x07Problem\x12\x12\n\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n\x04node\x18\x02 \x01(\x04R\x04node\x12\x16\n\x06shards\x18\x03 \x03(\rR\x06shards\x12\x12\n\x04text\x18\x04 \x01(\tR\x04text\x12\x1a\n\x08severity\x18\x05 \x01(\tR\x08severity\x12\x16\n\x06impact\x18\x06 \x01(\tR\x06impact\x12\x14\n\x05title\x18\x07 \x01(\tR\x05title\x12\x16\n\x06object\x18\x08 \x01(\tR\x06object\x12\x19\n\x05vhost\x18\t \x01(\tH\x00R\x05vhost\x88\x01\x01\x12\x17\n\x04name\x18\n \x01(\tH\x01R\x04name\x88\x01\x01\x12\x14\n\x05cause\x18\x0b \x01(\tR\x05cause\x12\x16\n\x06remedy\x18\x0c \x01(\tR\x06remedy\x12\x19\n\x08since_ms\x18\r \x01(\x04R\x07sinceMs\x12\x1c\n\x07mute_id\x18\x0e \x01(\tH\x02R\x06muteId\x88\x01\x01B\x08\n\x06_vhostB\x07\n\x05_nameB\n\n\x08_mute_id\"\xa8\x02\n\x04Mute\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n\x04kind\x18\x02 \x01(\tR\x04kind\x12\x19\n\x05vhost\x18\x03 \x01(\tH\x00R\x05vhost\x88\x01\x01\x12\x17\n\x04name\x18\x04 \x01(\tH\x01R\x04name\x88\x01\x01\x12\x16\n\x06reason\x18\x05 \x01(\tR\x06reason\x12\x12\n\x04user\x18\x06 \x01(\tR\x04user\x12\x1d\n\ncreated_ms\x18\x07 \x01(\x04R\tcreatedMs\x12\"\n\nexpires_ms\x18\x08 \x01(\x04H\x02R\texpiresMs\x88\x01\x01\x12&\n\x0cname_pattern\x18\t \x01(\tH\x03R\x0bnamePattern\x88\x01\x01B\x08\n\x06_vhostB\x07\n\x05_nameB\r\n\x0b_expires_msB\x0f\n\r_name_pattern\"\xea\x01\n\x11CreateMuteRequest\x12\x12\n\x04kind\x18\x01 \x01(\tR\x04kind\x12\x19\n\x05vhost\x18\x02 \x01(\tH\x00R\x05vhost\x88\x01\x01\x12\x17\n\x04name\x18\x03 \x01(\tH\x01R\x04name\x88\x01\x01\x12\x16\n\x06reason\x18\x04 \x01(\tR\x06reason\x12\x1d\n\x07seconds\x18\x05 \x01(\x04H\x02R\x07seconds\x88\x01\x01\x12&\n\x0cname_pattern\x18\x06 \x01(\tH\x03R\x0bnamePattern\x88\x01\x01B\x08\n\x06_vhostB\x07\n\x05_nameB\n\n\x08_secondsB\x0f\n\r_name_pattern\"#\n\x11DeleteMuteRequest\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\"\x14\n\x12DeleteMuteResponse\"\x82\x04\n\nNodeStatus\x12\x0e\n\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n\x04zone\x18\x03 \x01(\tR\x04zone\x120\n\x05state\x18\x04 \x01(\x0e2\x1a.warren.admin.v1.NodeStateR\x05state\x12\x1c\n\treachable\x18\x05 \x01(\x08R\treachable\x12\x1c\n\taddresses\x18\x06 \x03(\tR\taddresses\x12\x12\n\x04amqp\x18\x07 \x03(\tR\x04amqp\x12\x12\n\x04http\x18\x08 \x03(\tR\x04http\x12\x1a\n\x08replicas\x18\t \x01(\rR\x08replicas\x12\x18\n\x07leaders\x18\n \x01(\rR\x07leaders\x12\x18\n\x07version\x18\x0b \x01(\rR\x07version\x12\'\n\x0fquorum_critical\x18\x0c \x01(\x08R\x0equorumCritical\x12+\n\x0fdisk_room_bytes\x18\r \x01(\x04H\x00R\rdiskRoomBytes\x88\x01\x01\x12\x1b\n\tdisk_full\x18\x0e \x01(\x08R\x08diskFull\x12\x1b\n\tdisk_slow\x18\x0f \x01(\x08R\x08diskSlow\x122\n\x15quorum_critical_cause\x18\x10 \x01(\tR\x13quorumCriticalCauseB\x12\n\x10_disk_room_bytes\"9\n\x12WatchEventsRequest\x12#\n\rpresent_names\x18\x01 \x01(\x08R\x0cpresentNames\"\xa2\x01\n\x05Event\x12\x1f\n\x0btime_millis\x18\x01 \x01(\x04R\ntimeMillis\x12\x12\n\x04kind\x18\x02 \x01(\tR\x04kind\x12\x12\n\x04node\x18\x03 \x01(\x04R\x04node\x12\x19\n\x05shard\x18\x04 \x01(\rH\x00R\x05shard\x88\x01\x01\x12\x12\n\x04text\x18\x05 \x01(\tR\x04text\x12\x17\n\x07told_by\x18\x06 \x01(\x04R\x06toldByB\x08\n\x06_shard\"M\n\x16CreateJoinTokenRequest\x12\x12\n\x04uses\x18\x01 \x01(\rR\x04uses\x12\x1f\n\x0bttl_seconds\x18\x02 \x01(\x04R\nttlSeconds\"Y\n\x17CreateJoinTokenResponse\x12\x14\n\x05token\x18\x01 \x01(\tR\x05token\x12\x0e\n\x02id\x18\x02 \x01(\tR\x02id\x12\x18\n\x07warning\x18\x03 \x01(\tR\x07warning\"\x17\n\x15ListJoinTokensRequest\"L\n\x16ListJoinTokensResponse\x122\n\x06tokens\x18\x01 \x03(\x0b2\x1a.warren.admin.v1.JoinTokenR\x06tokens\"[\n\tJoinToken\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\x12\x1b\n\tuses_left\x18\x02 \x01(\rR\x08usesLeft\x12!\n\x0cseconds_left\x18\x03 \x01(\x04R\x0bsecondsLeft\"(\n\x16RevokeJoinTokenRequest\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\"\x19\n\x17RevokeJoinTokenResponse\"\x15\n\x13GetAuthorityRequest\"\x18\n\x16RotateAuthorityRequest\"\x8e\x01\n\tAuthority\x12 \n\x0bcertificate\x18\x01 \x01(\tR\x0bcertificate\x12 \n\x0bfingerprint\x18\x02 \x01(\tR\x0bfingerprint\x12#\n\rpending_nodes\x18\x03 \x03(\x04R\x0cpendingNodes\x12\x18\n\x07warning\x18\x04 \x01(\tR\x07warning\"L\n\x0eAddNodeRequest\x12\x18\n\x07address\x18\x01 \x01(\tR\x07address\x12 \n\x0bfingerprint\x18\x02 \x01(\tR\x0bfingerprint\"B\n\x0fAddNodeResponse\x12/\n\x04node\x18\x01 \x01(\x0b2\x1b.warren.admin.v1.NodeStatusR\x04node\"K\n\x10DrainNodeRequest\x12\x12\n\x04node\x18\x01 \x01(\x04R\x04node\x12#\n\runtil_restart\x18\x02 \x01(\x08R\x0cuntilRestart\"\'\n\x11ResumeNodeRequest\x12\x12\n\x04node\x18\x01 \x01(\x04R\x04node\"\x14\n\x12ResumeNodeResponse\"=\n\x11RemoveNodeRequest\x12\x12\n\x04node\x18\x01 \x01(\x04R\x04node\x12\x14\n\x05force\x18\x02 \x01(\x08R\x05force\"8\n\x12ReplaceNodeRequest\x12\x12\n\x04node\x18\x01 \x01(\x04R\x04node\x12\x0e\n\x02by\x18\x02 \x01(\x04R\x02by\"h\n\x0cWorkProgress\x12\x12\n\x04done\x18\x01 \x01(\rR\x04done\x12\x14\n\x05total\x18\x02 \x01(\rR\x05total\x12\x12\n\x04text\x18\x03 \x01(\tR\x04text\x12\x1a\n\x08finished\x18\x04 \x01(\x08R\x08finished\"\x13\n\x11ListShardsRequest\"D\n\x12ListShardsResponse\x12.\n\x06shards\x18\x01 \x03(\x0b2\x16.warren.admin.v1.ShardR\x06shards\"\xdf\x01\n\x05Shard\x12\x0e\n\x02id\x18\x01 \x01(\rR\x02id\x12\x16\n\x06leader\x18\x02 \x01(\x04R\x06leader\x12\x12\n\x04term\x18\x03 \x01(\x04R\x04term\x124\n\x08replicas\x18\x04 \x03(\x0b2\x18.warren.admin.v1.ReplicaR\x08replicas\x12\x18\n\x07settled\x18\x05 \x01(\x08R\x07settled\x12\x1c\n\tcommitted\x18\x06 \x01(\x04R\tcommitted\x12\x16\n\x06queues\x18\x07 \x01(\rR\x06queues\x12\x14\n\x05bytes\x18\x08 \x01(\x04R\x05bytes\"\x90\x02\n\x07Replica\x12\x12\n\x04node\x18\x01 \x01(\x04R\x04node\x12\x0e\n\x02id\x18\x02 \x01(\x04R\x02id\x12\x12\n\x04role\x18\x03 \x01(\tR\x04role\x12\x17\n\x04last\x18\x04 \x01(\x04H\x00R\x04last\x88\x01\x01\x12 \n\tlast_term\x18\x05 \x01(\x04H\x01R\x08lastTerm\x88\x01\x01\x12\x1b\n\tcaught_up\x18\x06 \x01(\x08R\x08caughtUp\x12-\n\x13catch_up_done_bytes\x18\x07 \x01(\x04R\x10catchUpDoneBytes\x12/\n\x14catch_up_total_bytes\x18\x08 \x01(\x04R\x11catchUpTotalBytesB\x07\n\x05_lastB\x0c\n\n_last_term\"N\n\x12MoveReplicaRequest\x12\x14\n\x05shard\x18\x01 \x01(\rR\x05shard\x12\x12\n\x04from\x18\x02 \x01(\x04R\x04from\x12\x0e\n\x02to\x18\x03 \x01(\x04R\x02to\"=\n\x15TransferLeaderRequest\x12\x14\n\x05shard\x18\x01 \x01(\rR\x05shard\x12\x0e\n\x02to\x18\x02 \x01(\x04R\x02to\"+\n\x10RebalanceRequest\x12\x17\n\x07dry_run\x18\x01 \x01(\x08R\x06dryRun\"=\n\x11RebalanceResponse\x12\x14\n\x05moves\x18\x01 \x03(\tR\x05moves\x12\x12\n\x04held\x18\x02 \x03(\tR\x04held\"P\n\x15RecoverClusterRequest\x12\x1d\n\nlost_nodes\x18\x01 \x03(\tR\tlostNodes\x12\x18\n\x07confirm\x18\x02 \x01(\x08R\x07confirm\"\x8d\x01\n\x16RecoverClusterResponse\x12\x1d\n\nlost_nodes\x18\x01 \x03(\x04R\tlostNodes\x126\n\x06shards\x18\x02 \x03(\x0b2\x1e.warren.admin.v1.ShardRecoveryR\x06shards\x12\x1c\n\trecovered\x18\x03 \x01(\x08R\trecovered\"\xad\x01\n\rShardRecovery\x12\x14\n\x05shard\x18\x01 \x01(\rR\x05shard\x12\x12\n\x04node\x18\x02 \x01(\x04R\x04node\x12\x14\n\x05empty\x18\x03 \x01(\x08R\x05empty\x12\x16\n\x06queues\x18\x04 \x03(\tR\x06queues\x12\x1f\n\x0bqueue_count\x18\x05 \x01(\x04R\nqueueCount\x12#\n\rmissing_bytes\x18\x06 \x01(\x04R\x0cmissingBytes\"Y\n\x13RecoverShardRequest\x12\x14\n\x05shard\x18\x01 \x01(\rR\x05shard\x12\x12\n\x04node\x18\x02 \x01(\x04R\x04node\x12\x18\n\x07confirm\x18\x03 \x01(\x08R\x07confirm\"~\n\x14RecoverShardResponse\x124\n\x08replicas\x18\x01 \x03(\x0b2\x18.warren.admin.v1.ReplicaR\x08replicas\x12\x12\n\x04text\x18\x02 \x01(\tR\x04text\x12\x1c\n\trecovered\x18\x03 \x01(\x08R\trecovered\">\n\x12PredictLossRequest\x12\x14\n\x05nodes\x18\x01 \x03(\x04R\x05nodes\x12\x12\n\x04zone\x18\x02 \x01(\tR\x04zone\"\x9c\x01\n\x13PredictLossResponse\x12\x16\n\x06shards\x18\x01 \x03(\rR\x06shards\x12\x16\n\x06queues\x18\x02 \x03(\tR\x06queues\x12\x1f\n\x0bqueue_count\x18\x03 \x01(\x04R\nqueueCount\x124\n\x08problems\x18\x04 \x03(\x0b2\x18.warren.admin.v1.ProblemR\x08problems\"+\n\x13ListContentsRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\"D\n\x12ListQueuesResponse\x12.\n\x06queues\x18\x01 \x03(\x0b2\x16.warren.admin.v1.QueueR\x06queues\"\x9d\x02\n\x05Queue\x12\x12\n\x04name\x18\x01 \x01(\x0cR\x04name\x12\x12\n\x04kind\x18\x02 \x01(\tR\x04kind\x12\x18\n\x07durable\x18\x03 \x01(\x08R\x07durable\x12\x1f\n\x0bauto_delete\x18\x04 \x01(\x08R\nautoDelete\x12\x1c\n\texclusive\x18\x05 \x01(\x08R\texclusive\x12\x1c\n\targuments\x18\x06 \x01(\tR\targuments\x12\x16\n\x06policy\x18\x07 \x01(\tR\x06policy\x12\'\n\x0foperator_policy\x18\x08 \x01(\tR\x0eoperatorPolicy\x124\n\x06counts\x18\t \x01(\x0b2\x1c.warren.admin.v1.QueueCountsR\x06counts\"[\n\x0bQueueCounts\x12\x14\n\x05ready\x18\x01 \x01(\x04R\x05ready\x12\x18\n\x07unacked\x18\x02 \x01(\x04R\x07unacked\x12\x1c\n\tconsumers\x18\x03 \x01(\rR\tconsumers\"P\n\x15ListExchangesResponse\x127\n\texchanges\x18\x01 \x03(\x0b2\x19.warren.admin.v1.ExchangeR\texchanges\"\xbf\x01\n\x08Exchange\x12\x12\n\x04name\x18\x01 \x01(\x0cR\x04name\x12\x12\n\x04kind\x18\x02 \x01(\tR\x04kind\x12\x18\n\x07durable\x18\x03 \x01(\x08R\x07durable\x12\x1f\n\x0bauto_delete\x18\x04 \x01(\x08R\nautoDelete\x12\x1a\n\x08internal\x18\x05 \x01(\x08R\x08internal\x12\x1c\n\targuments\x18\x06 \x01(\tR\targuments\x12\x16\n\x06policy\x18\x07 \x01(\tR\x06policy\"L\n\x14ListBindingsResponse\x124\n\x08bindings\x18\x01 \x03(\x0b2\x18.warren.admin.v1.BindingR\x08bindings\"\xa3\x01\n\x07Binding\x12\x16\n\x06source\x18\x01 \x01(\x0cR\x06source\x12 \n\x0bdestination\x18\x02 \x01(\x0cR\x0bdestination\x12\x1f\n\x0bto_exchange\x18\x03 \x01(\x08R\ntoExchange\x12\x1f\n\x0brouting_key\x18\x04 \x01(\x0cR\nroutingKey\x12\x1c\n\targuments\x18\x05 \x01(\tR\targuments\"\x82\x01\n\x0bVhostLimits\x12,\n\x0fmax_connections\x18\x01 \x01(\x04H\x00R\x0emaxConnections\x88\x01\x01\x12\"\n\nmax_queues\x18\x02 \x01(\x04H\x01R\tmaxQueues\x88\x01\x01B\x12\n\x10_max_connectionsB\r\n\x0b_max_queues\"a\n\x15SetVhostLimitsRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x124\n\x06limits\x18\x02 \x01(\x0b2\x1c.warren.admin.v1.VhostLimitsR\x06limits\"\x18\n\x16SetVhostLimitsResponse\"F\n\x16SetVhostTracingRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n\x07tracing\x18\x02 \x01(\x08R\x07tracing\"\x19\n\x17SetVhostTracingResponse\"?\n\x0fAddVhostRequest\x12,\n\x05vhost\x18\x01 \x01(\x0b2\x16.warren.admin.v1.VhostR\x05vhost\"\x12\n\x10AddVhostResponse\"\x8a\x02\n\x12ChangeVhostRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12%\n\x0bdescription\x18\x02 \x01(\tH\x00R\x0bdescription\x88\x01\x01\x12.\n\x04tags\x18\x03 \x01(\x0b2\x1a.warren.admin.v1.VhostTagsR\x04tags\x121\n\x12default_queue_type\x18\x04 \x01(\tH\x01R\x10defaultQueueType\x88\x01\x01\x12!\n\tprotected\x18\x05 \x01(\x08H\x02R\tprotected\x88\x01\x01B\x0e\n\x0c_descriptionB\x15\n\x13_default_queue_typeB\x0c\n\n_protected\"\x1f\n\tVhostTags\x12\x12\n\x04tags\x18\x01 \x03(\tR\x04tags\"\x15\n\x13ChangeVhostResponse\"(\n\x12DeleteVhostRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\"\x15\n\x13DeleteVhostResponse\"\x13\n\x11ListVhostsRequest\"r\n\x12ListVhostsResponse\x12.\n\x06vhosts\x18\x01 \x03(\x0b2\x16.warren.admin.v1.VhostR\x06vhosts\x12,\n\x12default_queue_type\x18\x02 \x01(\tR\x10defaultQueueType\"\xcf\x01\n\x05Vhost\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12 \n\x0bdescription\x18\x02 \x01(\tR\x0bdescription\x12\x12\n\x04tags\x18\x03 \x03(\tR\x04tags\x12,\n\x12default_queue_type\x18\x04 \x01(\tR\x10defaultQueueType\x124\n\x06limits\x18\x05 \x01(\x0b2\x1c.warren.admin.v1.VhostLimitsR\x06limits\x12\x18\n\x07tracing\x18\x06 \x01(\x08R\x07tracing\"5\n\tParameter\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value\"O\n\x13SetParameterRequest\x128\n\tparameter\x18\x01 \x01(\x0b2\x1a.warren.admin.v1.ParameterR\tparameter\"\x16\n\x14SetParameterResponse\"+\n\x15ClearParameterRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\"\x18\n\x16ClearParameterResponse\"\x17\n\x15ListParametersRequest\"T\n\x16ListParametersResponse\x12:\n\nparameters\x18\x01 \x03(\x0b2\x1a.warren.admin.v1.ParameterR\nparameters\"m\n\rLinkParameter\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x1c\n\tcomponent\x18\x02 \x01(\tR\tcomponent\x12\x12\n\x04name\x18\x03 \x01(\tR\x04name\x12\x14\n\x05value\x18\x04 \x01(\tR\x05value\"W\n\x17SetLinkParameterRequest\x12<\n\tparameter\x18\x01 \x01(\x0b2\x1e.warren.admin.v1.LinkParameterR\tparameter\"\x1a\n\x18SetLinkParameterResponse\"c\n\x19ClearLinkParameterRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x1c\n\tcomponent\x18\x02 \x01(\tR\tcomponent\x12\x12\n\x04name\x18\x03 \x01(\tR\x04name\"\x1c\n\x1aClearLinkParameterResponse\"\\\n\x19ListLinkParametersRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12)\n\x10with_credentials\x18\x02 \x01(\x08R\x0fwithCredentials\"\\\n\x1aListLinkParametersResponse\x12>\n\nparameters\x18\x01 \x03(\x0b2\x1e.warren.admin.v1.LinkParameterR\nparameters\"\x8a\x06\n\x04Link\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\x12\x14\n\x05vhost\x18\x02 \x01(\tR\x05vhost\x12\x12\n\x04kind\x18\x03 \x01(\tR\x04kind\x12\x1b\n\tis_static\x18\x13 \x01(\x08R\x08isStatic\x12\x12\n\x04name\x18\x04 \x01(\tR\x04name\x12\x1a\n\x08upstream\x18\x05 \x01(\tR\x08upstream\x12\x12\n\x04node\x18\x06 \x01(\tR\x04node\x12\x14\n\x05state\x18\x07 \x01(\tR\x05state\x12\x14\n\x05error\x18\x08 \x01(\tR\x05error\x12\x19\n\x08since_ms\x18\t \x01(\x04R\x07sinceMs\x120\n\x06source\x18\n \x01(\x0b2\x18.warren.admin.v1.LinkEndR\x06source\x12:\n\x0bdestination\x18\x0b \x01(\x0b2\x18.warren.admin.v1.LinkEndR\x0bdestination\x12\x1c\n\tforwarded\x18\x0c \x01(\x04R\tforwarded\x12\x18\n\x07pending\x18\r \x01(\x04R\x07pending\x12\x1e\n\nunroutable\x18\x0e \x01(\x04R\nunroutable\x12\x18\n\x07skipped\x18\x0f \x01(\x04R\x07skipped\x12\x1d\n\x07backlog\x18\x10 \x01(\x04H\x00R\x07backlog\x88\x01\x01\x12!\n\tremaining\x18\x11 \x01(\x04H\x01R\tremaining\x88\x01\x01\x12*\n\x11last_forwarded_ms\x18\x12 \x01(\x04R\x0flastForwardedMs\x128\n\x06totals\x18\x1e \x01(\x0b2\x1b.warren.admin.v1.LinkTotalsH\x02R\x06totals\x88\x01\x01\x12\x12\n\x04note\x18\x1f \x01(\tR\x04note\x12\x1b\n\x06offset\x18  \x01(\x04H\x03R\x06offset\x88\x01\x01\x12&\n\x0cconsumer_tag\x18! \x01(\tH\x04R\x0bconsumerTag\x88\x01\x01B\n\n\x08_backlogB\x0c\n\n_remainingB\t\n\x07_totalsB\t\n\x07_offsetB\x0f\n\r_consumer_tag\"Y\n\nLinkTotals\x12\x1c\n\tforwarded\x18\x01 \x01(\x04R\tforwarded\x12-\n\x12destination_losses\x18\x02 \x01(\x04R\x11destinationLosses\"\xcf\x01\n\x07LinkEnd\x12\x10\n\x03uri\x18\x01 \x01(\tR\x03uri\x12\x19\n\x05queue\x18\x02 \x01(\tH\x00R\x05queue\x88\x01\x01\x12\x1f\n\x08exchange\x18\x03 \x01(\tH\x01R\x08exchange\x88\x01\x01\x12$\n\x0brouting_key\x18\x04 \x01(\tH\x02R\nroutingKey\x88\x01\x01\x12\x1d\n\x07address\x18\x05 \x01(\tH\x03R\x07address\x88\x01\x01B\x08\n\x06_queueB\x0b\n\t_exchangeB\x0e\n\x0c_routing_keyB\n\n\x08_address\"(\n\x10ListLinksRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\"@\n\x11ListLinksResponse\x12+\n\x05links\x18\x01 \x03(\x0b2\x15.warren.admin.v1.LinkR\x05links\"$\n\x12RestartLinkRequest\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\"\x15\n\x13RestartLinkResponse\"?\n\x15DescribeQueuesRequest\x12\x10\n\x03uri\x18\x01 \x01(\tR\x03uri\x12\x14\n\x05names\x18\x02 \x03(\tR\x05names\"Q\n\x16DescribeQueuesResponse\x127\n\x06queues\x18\x01 \x03(\x0b2\x1f.warren.admin.v1.DescribedQueueR\x06queues\"X\n\x0eDescribedQueue\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n\x05ready\x18\x02 \x01(\rR\x05ready\x12\x1c\n\tconsumers\x18\x03 \x01(\rR\tconsumers\"\x82\x01\n\x14PreviewPolicyRequest\x12/\n\x06policy\x18\x01 \x01(\x0b2\x17.warren.admin.v1.PolicyR\x06policy\x12\x14\n\x05clear\x18\x02 \x01(\x08R\x05clear\x12\x19\n\x05limit\x18\x03 \x01(\rH\x00R\x05limit\x88\x01\x01B\x08\n\x06_limit\"\xe6\x04\n\x15PreviewPolicyResponse\x12\x18\n\x07applies\x18\x01 \x01(\x04R\x07applies\x12\x1e\n\noverridden\x18\x02 \x01(\x04R\noverridden\x12\x1a\n\x08released\x18\x03 \x01(\x04R\x08released\x12\x18\n\x07dropped\x18\x04 \x01(\x04R\x07dropped\x12#\n\rdead_lettered\x18\x05 \x01(\x04R\x0cdeadLettered\x12\x1c\n\testimated\x18\x06 \x01(\x08R\testimated\x12\'\n\x0fexpiring_queues\x18\x07 \x01(\x04R\x0eexpiringQueues\x12+\n\x11expiring_messages\x18\x08 \x01(\x04R\x10expiringMessages\x12%\n\x0eunknown_queues\x18\t \x01(\x04R\runknownQueues\x12#\n\rwarned_queues\x18\n \x01(\x04R\x0cwarnedQueues\x12\x1c\n\tunchecked\x18\x0b \x01(\x04R\tunchecked\x12\x1c\n\texchanges\x18\x0c \x01(\x04R\texchanges\x12<\n\x1aexchanges_losing_alternate\x18\r \x01(\x04R\x18exchangesLosingAlternate\x12)\n\x10losing_alternate\x18\x0e \x03(\tR\x0flosingAlternate\x127\n\x06queues\x18\x0f \x03(\x0b2\x1f.warren.admin.v1.PreviewedQueueR\x06queues\x12\x1a\n\x08unsuited\x18\x10 \x01(\x04R\x08unsuited\"\xd8\x03\n\x0ePreviewedQueue\x12\x12\n\x04name\x18\x01 \x01(\x0cR\x04name\x12\x1a\n\x08relation\x18\x02 \x01(\tR\x08relation\x12(\n\rpolicy_before\x18\x03 \x01(\tH\x00R\x0cpolicyBefore\x88\x01\x01\x12&\n\x0cpolicy_after\x18\x04 \x01(\tH\x01R\x0bpolicyAfter\x88\x01\x01\x12\x19\n\x05ready\x18\x05 \x01(\x04H\x02R\x05ready\x88\x01\x01\x12\x1d\n\x07dropped\x18\x06 \x01(\x04H\x03R\x07dropped\x88\x01\x01\x12(\n\rdead_lettered\x18\x07 \x01(\x04H\x04R\x0cdeadLettered\x88\x01\x01\x12\x1c\n\testimated\x18\x08 \x01(\x08R\testimated\x12;\n\x08settings\x18\t \x03(\x0b2\x1f.warren.admin.v1.ChangedSettingR\x08settings\x12:\n\x08warnings\x18\n \x03(\x0b2\x1e.warren.admin.v1.PolicyWarningR\x08warningsB\x10\n\x0e_policy_beforeB\x0f\n\r_policy_afterB\x08\n\x06_readyB\n\n\x08_droppedB\x10\n\x0e_dead_lettered\"P\n\x0eChangedSetting\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x16\n\x06before\x18\x02 \x01(\tR\x06before\x12\x14\n\x05after\x18\x03 \x01(\tR\x05after\"7\n\rPolicyWarning\x12\x12\n\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n\x04text\x18\x02 \x01(\tR\x04text\"\xbf\x01\n\x06Policy\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12\x1a\n\x08operator\x18\x03 \x01(\x08R\x08operator\x12\x18\n\x07pattern\x18\x04 \x01(\tR\x07pattern\x12\x19\n\x08apply_to\x18\x05 \x01(\tR\x07applyTo\x12\x1a\n\x08priority\x18\x06 \x01(\x03R\x08priority\x12\x1e\n\ndefinition\x18\x07 \x01(\tR\ndefinition\"C\n\x10SetPolicyRequest\x12/\n\x06policy\x18\x01 \x01(\x0b2\x17.warren.admin.v1.PolicyR\x06policy\"\x13\n\x11SetPolicyResponse\"Z\n\x12ClearPolicyRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12\x1a\n\x08operator\x18\x03 \x01(\x08R\x08operator\"\x15\n\x13ClearPolicyResponse\"+\n\x13ListPoliciesRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\"K\n\x14ListPoliciesResponse\x123\n\x08policies\x18\x01 \x03(\x0b2\x17.warren.admin.v1.PolicyR\x08policies\"r\n\x0cMessageRates\x12\x18\n\x07publish\x18\x01 \x01(\x01R\x07publish\x12\x18\n\x07deliver\x18\x02 \x01(\x01R\x07deliver\x12\x10\n\x03ack\x18\x03 \x01(\x01R\x03ack\x12\x1c\n\tredeliver\x18\x04 \x01(\x01R\tredeliver\"\x14\n\x12GetOverviewRequest\"\xb8\x02\n\x08Overview\x12!\n\x0ccluster_name\x18\x01 \x01(\tR\x0bclusterName\x120\n\x05nodes\x18\x02 \x03(\x0b2\x1a.warren.admin.v1.NodeUsageR\x05nodes\x12\x16\n\x06queues\x18\x03 \x01(\x04R\x06queues\x12\x14\n\x05ready\x18\x04 \x01(\x04R\x05ready\x12\x18\n\x07unacked\x18\x05 \x01(\x04R\x07unacked\x12 \n\x0bconnections\x18\x06 \x01(\x04R\x0bconnections\x12\x1a\n\x08channels\x18\x07 \x01(\x04R\x08channels\x12\x1c\n\tconsumers\x18\x08 \x01(\x04R\tconsumers\x123\n\x05rates\x18\t \x01(\x0b2\x1d.warren.admin.v1.MessageRatesR\x05rates\"\xf3\x01\n\tNodeUsage\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n\x08reported\x18\x02 \x01(\x08R\x08reported\x12\x1f\n\x0bmemory_used\x18\x03 \x01(\x04R\nmemoryUsed\x12!\n\x0cmemory_limit\x18\x04 \x01(\x04R\x0bmemoryLimit\x12\x1b\n\tdisk_free\x18\x05 \x01(\x04R\x08diskFree\x12\x16\n\x06alarms\x18\x06 \x03(\tR\x06alarms\x12 \n\x0bconnections\x18\x07 \x01(\x04R\x0bconnections\x12\x1b\n\tuptime_ms\x18\x08 \x01(\x04R\x08uptimeMs\"\xcd\x01\n\x16ListQueueStatusRequest\x12\x19\n\x05vhost\x18\x01 \x01(\tH\x00R\x05vhost\x88\x01\x01\x12\x17\n\x04name\x18\x02 \x01(\x0cH\x01R\x04name\x88\x01\x01\x121\n\x05order\x18\x03 \x01(\x0e2\x1b.warren.admin.v1.QueueOrderR\x05order\x12\x19\n\x05limit\x18\x04 \x01(\rH\x02R\x05limit\x88\x01\x01\x12\x14\n\x05fresh\x18\x05 \x01(\x08R\x05freshB\x08\n\x06_vhostB\x07\n\x05_nameB\x08\n\x06_limit\"O\n\x17ListQueueStatusResponse\x124\n\x06queues\x18\x01 \x03(\x0b2\x1c.warren.admin.v1.QueueStatusR\x06queues\"\xf0\x05\n\x0bQueueStatus\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12,\n\x05queue\x18\x02 \x01(\x0b2\x16.warren.admin.v1.QueueR\x05queue\x12\x14\n\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x16\n\x06leader\x18\x04 \x01(\tR\x06leader\x12\x18\n\x07members\x18\x05 \x03(\tR\x07members\x12\x16\n\x06online\x18\x06 \x03(\tR\x06online\x123\n\x05rates\x18\x07 \x01(\x0b2\x1d.warren.admin.v1.MessageRatesR\x05rates\x12\x16\n\x06memory\x18\x08 \x01(\x04R\x06memory\x12\x1e\n\npersistent\x18\t \x01(\x04R\npersistent\x12!\n\x0chas_capacity\x18\n \x01(\x08R\x0bhasCapacity\x120\n\x14pending_dead_letters\x18\x0b \x01(\x04R\x12pendingDeadLetters\x12\x13\n\x02id\x18\x0c \x01(\x04H\x00R\x02id\x88\x01\x01\x12\x1b\n\x06stored\x18\r \x01(\x04H\x01R\x06stored\x88\x01\x01\x129\n\x08discards\x18\x0e \x03(\x0b2\x1d.warren.admin.v1.DiscardCountR\x08discards\x12+\n\x11discards_complete\x18\x0f \x01(\x08R\x10discardsComplete\x12\x1d\n\x07problem\x18\x10 \x01(\tH\x02R\x07problem\x88\x01\x01\x12#\n\runacked_bytes\x18\x11 \x01(\x04R\x0cunackedBytes\x12\x1b\n\tin_memory\x18\x12 \x01(\x08R\x08inMemory\x12*\n\x0ehead_timestamp\x18\x13 \x01(\x04H\x03R\rheadTimestamp\x88\x01\x01\x12\x19\n\x05owner\x18\x14 \x01(\x04H\x04R\x05owner\x88\x01\x01B\x05\n\x03_idB\t\n\x07_storedB\n\n\x08_problemB\x11\n\x0f_head_timestampB\x08\n\x06_owner\"B\n\x0cDiscardCount\x12\x16\n\x06reason\x18\x01 \x01(\tR\x06reason\x12\x1a\n\x08messages\x18\x02 \x01(\x04R\x08messages\"\x80\x02\n\x16ListConnectionsRequest\x12\x19\n\x05vhost\x18\x01 \x01(\tH\x00R\x05vhost\x88\x01\x01\x12\x17\n\x04user\x18\x02 \x01(\tH\x01R\x04user\x88\x01\x01\x12\x17\n\x04name\x18\x03 \x01(\tH\x02R\x04name\x88\x01\x01\x12\x19\n\x05queue\x18\x04 \x01(\x0cH\x03R\x05queue\x88\x01\x01\x12\x14\n\x05local\x18\x05 \x01(\x08R\x05local\x12\x1d\n\nby_traffic\x18\x06 \x01(\x08R\tbyTraffic\x12\x19\n\x05limit\x18\x07 \x01(\rH\x04R\x05limit\x88\x01\x01B\x08\n\x06_vhostB\x07\n\x05_userB\x07\n\x05_nameB\x08\n\x06_queueB\x08\n\x06_limit\"^\n\x17ListConnectionsResponse\x12C\n\x0bconnections\x18\x01 \x03(\x0b2!.warren.admin.v1.ClientConnectionR\x0bconnections\"\x9b\x07\n\x10ClientConnection\x12\x0e\n\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n\x04node\x18\x03 \x01(\tR\x04node\x12\x12\n\x04user\x18\x04 \x01(\tR\x04user\x12\x14\n\x05vhost\x18\x05 \x01(\tR\x05vhost\x12\x14\n\x05state\x18\x06 \x01(\tR\x05state\x12\x1b\n\tpeer_host\x18\x07 \x01(\tR\x08peerHost\x12\x1b\n\tpeer_port\x18\x08 \x01(\rR\x08peerPort\x12\x12\n\x04host\x18\t \x01(\tR\x04host\x12\x12\n\x04port\x18\n \x01(\rR\x04port\x12\x1c\n\tmechanism\x18\x0b \x01(\tR\tmechanism\x12+\n\x11client_properties\x18\x0c \x01(\tR\x10clientProperties\x12\x1f\n\x0bclient_name\x18\r \x01(\tR\nclientName\x12!\n\x0cconnected_ms\x18\x0e \x01(\x04R\x0bconnectedMs\x12\x1b\n\tframe_max\x18\x0f \x01(\rR\x08frameMax\x12\x1f\n\x0bchannel_max\x18\x10 \x01(\rR\nchannelMax\x12+\n\x11heartbeat_seconds\x18\x11 \x01(\x04R\x10heartbeatSeconds\x120\n\x03tls\x18\x12 \x01(\x0b2\x1e.warren.admin.v1.ConnectionTlsR\x03tls\x12%\n\x0ereceived_bytes\x18\x13 \x01(\x04R\rreceivedBytes\x12\x1d\n\nsent_bytes\x18\x14 \x01(\x04R\tsentBytes\x12#\n\rpending_bytes\x18\x15 \x01(\x04R\x0cpendingBytes\x12\x14\n\x05reads\x18\x16 \x01(\x04R\x05reads\x12\x16\n\x06writes\x18\x17 \x01(\x04R\x06writes\x12!\n\x0creceive_rate\x18\x18 \x01(\x01R\x0breceiveRate\x12\x1b\n\tsend_rate\x18\x19 \x01(\x01R\x08sendRate\x12:\n\x08channels\x18\x1a \x03(\x0b2\x1e.warren.admin.v1.ClientChannelR\x08channels\x12%\n\x0eblocked_reason\x18\x1b \x01(\tR\rblockedReason\x12\x1a\n\x08protocol\x18\x1c \x01(\tR\x08protocol\x12)\n\x10protocol_details\x18\x1d \x01(\tR\x0fprotocolDetails\"\xb4\x01\n\rConnectionTls\x12\x1a\n\x08protocol\x18\x01 \x01(\tR\x08protocol\x12\x16\n\x06cipher\x18\x02 \x01(\tR\x06cipher\x12!\n\x0ckey_exchange\x18\x03 \x01(\tR\x0bkeyExchange\x12\x18\n\x07subject\x18\x04 \x01(\tR\x07subject\x12\x16\n\x06issuer\x18\x05 \x01(\tR\x06issuer\x12\x1a\n\x08validity\x18\x06 \x01(\tR\x08validity\"\xba\x03\n\rClientChannel\x12\x16\n\x06number\x18\x01 \x01(\rR\x06number\x12\x18\n\x07confirm\x18\x02 \x01(\x08R\x07confirm\x12$\n\rtransactional\x18\x03 \x01(\x08R\rtransactional\x12\x1a\n\x08prefetch\x18\x04 \x01(\rR\x08prefetch\x12\'\n\x0fglobal_prefetch\x18\x05 \x01(\rR\x0eglobalPrefetch\x12\x18\n\x07unacked\x18\x06 \x01(\x04R\x07unacked\x12 \n\x0bunconfirmed\x18\x07 \x01(\x04R\x0bunconfirmed\x121\n\x14messages_uncommitted\x18\x08 \x01(\x04R\x13messagesUncommitted\x12)\n\x10acks_uncommitted\x18\t \x01(\x04R\x0facksUncommitted\x123\n\x05rates\x18\n \x01(\x0b2\x1d.warren.admin.v1.MessageRatesR\x05rates\x12=\n\tconsumers\x18\x0b \x03(\x0b2\x1f.warren.admin.v1.ClientConsumerR\tconsumers\"\xc7\x02\n\x0eClientConsumer\x12\x10\n\x03tag\x18\x01 \x01(\x0cR\x03tag\x12\x14\n\x05queue\x18\x02 \x01(\x0cR\x05queue\x12!\n\x0cack_required\x18\x03 \x01(\x08R\x0backRequired\x12\x1c\n\texclusive\x18\x04 \x01(\x08R\texclusive\x12\x16\n\x06active\x18\x05 \x01(\x08R\x06active\x12\x1a\n\x08priority\x18\x06 \x01(\x05R\x08priority\x12\x1a\n\x08prefetch\x18\x07 \x01(\rR\x08prefetch\x12\x18\n\x07unacked\x18\x08 \x01(\rR\x07unacked\x12\x1a\n\x08progress\x18\t \x01(\tR\x08progress\x120\n\x11unsettled_seconds\x18\n \x01(\x04H\x00R\x10unsettledSeconds\x88\x01\x01B\x14\n\x12_unsettled_seconds\"C\n\x17CloseConnectionsRequest\x12\x10\n\x03ids\x18\x01 \x03(\x04R\x03ids\x12\x16\n\x06reason\x18\x02 \x01(\tR\x06reason\"2\n\x18CloseConnectionsResponse\x12\x16\n\x06closed\x18\x01 \x01(\x04R\x06closed\"z\n\x07Message\x12\x1a\n\x08exchange\x18\x01 \x01(\x0cR\x08exchange\x12\x1f\n\x0brouting_key\x18\x02 \x01(\x0cR\nroutingKey\x12\x1e\n\nproperties\x18\x03 \x01(\tR\nproperties\x12\x12\n\x04body\x18\x04 \x01(\x0cR\x04body\"Z\n\x0ePublishRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x122\n\x07message\x18\x02 \x01(\x0b2\x18.warren.admin.v1.MessageR\x07message\")\n\x0fPublishResponse\x12\x16\n\x06routed\x18\x01 \x01(\x08R\x06routed\"\x89\x01\n\x12GetMessagesRequest\x127\n\x07options\x18\x01 \x01(\x0b2\x1b.warren.admin.v1.GetOptionsH\x00R\x07options\x122\n\x06settle\x18\x02 \x01(\x0e2\x18.warren.admin.v1.AckModeH\x00R\x06settleB\x06\n\x04part\"|\n\nGetOptions\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x14\n\x05queue\x18\x02 \x01(\x0cR\x05queue\x12\x14\n\x05count\x18\x03 \x01(\x04R\x05count\x12\x1f\n\x08truncate\x18\x04 \x01(\x04H\x00R\x08truncate\x88\x01\x01B\x0b\n\t_truncate\"\xa6\x01\n\x13GetMessagesResponse\x127\n\x07message\x18\x01 \x01(\x0b2\x1b.warren.admin.v1.GotMessageH\x00R\x07message\x122\n\x03end\x18\x02 \x01(\x0b2\x1e.warren.admin.v1.EndOfMessagesH\x00R\x03end\x12\x1a\n\x07settled\x18\x03 \x01(\x04H\x00R\x07settledB\x06\n\x04part\"\x9f\x01\n\nGotMessage\x122\n\x07message\x18\x01 \x01(\x0b2\x18.warren.admin.v1.MessageR\x07message\x12\x1d\n\nbody_bytes\x18\x02 \x01(\x04R\tbodyBytes\x12 \n\x0bredelivered\x18\x03 \x01(\x08R\x0bredelivered\x12\x1c\n\tremaining\x18\x04 \x01(\x04R\tremaining\"\x0f\n\rEndOfMessages\"\xd1\x01\n\x13MoveMessagesRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x14\n\x05queue\x18\x02 \x01(\x0cR\x05queue\x12\x1b\n\x08to_queue\x18\x03 \x01(\x0cH\x00R\x07toQueue\x12B\n\x0bto_exchange\x18\x04 \x01(\x0b2\x1f.warren.admin.v1.TargetExchangeH\x00R\ntoExchange\x12\x19\n\x05count\x18\x05 \x01(\x04H\x01R\x05count\x88\x01\x01B\x08\n\x06targetB\x08\n\x06_count\"Z\n\x0eTargetExchange\x12\x12\n\x04name\x18\x01 \x01(\x0cR\x04name\x12$\n\x0brouting_key\x18\x02 \x01(\x0cH\x00R\nroutingKey\x88\x01\x01B\x0e\n\x0c_routing_key\"B\n\x14MoveMessagesResponse\x12\x14\n\x05moved\x18\x01 \x01(\x04R\x05moved\x12\x14\n\x05total\x18\x02 \x01(\x04R\x05total\"D\n\x18ListStreamOffsetsRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x02 \x01(\x0cR\x04name\"\x9c\x01\n\x19ListStreamOffsetsResponse\x12!\n\x0cfirst_offset\x18\x01 \x01(\x04R\x0bfirstOffset\x12\x1f\n\x0bnext_offset\x18\x02 \x01(\x04R\nnextOffset\x12;\n\tconsumers\x18\x03 \x03(\x0b2\x1d.warren.admin.v1.StreamOffsetR\tconsumers\"T\n\x0cStreamOffset\x12\x1a\n\x08consumer\x18\x01 \x01(\x0cR\x08consumer\x12\x16\n\x06offset\x18\x02 \x01(\x04R\x06offset\x12\x10\n\x03lag\x18\x03 \x01(\x04R\x03lag\"\x86\x01\n\x16SetStreamOffsetRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x02 \x01(\x0cR\x04name\x12\x1a\n\x08consumer\x18\x03 \x01(\x0cR\x08consumer\x12\x1b\n\x06offset\x18\x04 \x01(\x04H\x00R\x06offset\x88\x01\x01B\t\n\x07_offset\"\x19\n\x17SetStreamOffsetResponse\"=\n\x11PurgeQueueRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x02 \x01(\x0cR\x04name\"0\n\x12PurgeQueueResponse\x12\x1a\n\x08messages\x18\x01 \x01(\x04R\x08messages\"v\n\x12DeleteQueueRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x02 \x01(\x0cR\x04name\x12\x19\n\x08if_empty\x18\x03 \x01(\x08R\x07ifEmpty\x12\x1b\n\tif_unused\x18\x04 \x01(\x08R\x08ifUnused\"R\n\x13DeleteQueueResponse\x12\x1a\n\x08messages\x18\x01 \x01(\x04R\x08messages\x12\x1f\n\x0bwas_missing\x18\x02 \x01(\x08R\nwasMissing\"i\n\x13ListMessagesRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x02 \x01(\x0cR\x04name\x12\x12\n\x04from\x18\x03 \x01(\x04R\x04from\x12\x14\n\x05limit\x18\x04 \x01(\rR\x05limit\"f\n\x14ListMessagesResponse\x12:\n\x08messages\x18\x01 \x03(\x0b2\x1e.warren.admin.v1.QueuedMessageR\x08messages\x12\x12\n\x04next\x18\x02 \x01(\x04R\x04next\"\xc0\x01\n\rQueuedMessage\x12\x0e\n\x02id\x18\x01 \x01(\x04R\x02id\x12\x1a\n\x06due_ms\x18\x02 \x01(\x04H\x00R\x05dueMs\x88\x01\x01\x12\x14\n\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x1f\n\x08exchange\x18\x04 \x01(\x0cH\x01R\x08exchange\x88\x01\x01\x12$\n\x0brouting_key\x18\x05 \x01(\x0cH\x02R\nroutingKey\x88\x01\x01B\t\n\x07_due_msB\x0b\n\t_exchangeB\x0e\n\x0c_routing_key\"\x98\x03\n\x15SearchMessagesRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x02 \x01(\x0cR\x04name\x12\x17\n\x04text\x18\x03 \x01(\tH\x00R\x04text\x88\x01\x01\x12\x1b\n\x06header\x18\x04 \x01(\tH\x01R\x06header\x88\x01\x01\x12&\n\x0cheader_value\x18\x05 \x01(\tH\x02R\x0bheaderValue\x88\x01\x01\x12$\n\x0brouting_key\x18\x06 \x01(\tH\x03R\nroutingKey\x88\x01\x01\x12\x12\n\x04from\x18\x07 \x01(\x04R\x04from\x12\x1b\n\x06newest\x18\x08 \x01(\x04H\x04R\x06newest\x88\x01\x01\x12\x14\n\x05limit\x18\t \x01(\rR\x05limit\x12\x1d\n\nbody_bytes\x18\n \x01(\rR\tbodyBytes\x12\x1e\n\x08queue_id\x18\x0b \x01(\x04H\x05R\x07queueId\x88\x01\x01B\x07\n\x05_textB\t\n\x07_headerB\x0f\n\r_header_valueB\x0e\n\x0c_routing_keyB\t\n\x07_newestB\x0b\n\t_queue_id\"\xd0\x02\n\x16SearchMessagesResponse\x129\n\x08messages\x18\x01 \x03(\x0b2\x1d.warren.admin.v1.FoundMessageR\x08messages\x12\x12\n\x04next\x18\x02 \x01(\x04R\x04next\x12\x15\n\x06at_end\x18\x03 \x01(\x08R\x05atEnd\x12\x18\n\x07scanned\x18\x04 \x01(\x04R\x07scanned\x12%\n\x0epartly_scanned\x18\x05 \x01(\x04R\rpartlyScanned\x12\x18\n\x07skipped\x18\x06 \x01(\x04R\x07skipped\x12!\n\tremaining\x18\x07 \x01(\x04H\x00R\tremaining\x88\x01\x01\x12\x1d\n\x07unacked\x18\x08 \x01(\x04H\x01R\x07unacked\x88\x01\x01\x12\x19\n\x08queue_id\x18\t \x01(\x04R\x07queueIdB\x0c\n\n_remainingB\n\n\x08_unacked\"\xa1\x01\n\x0cFoundMessage\x12\x0e\n\x02id\x18\x01 \x01(\x04R\x02id\x122\n\x07message\x18\x02 \x01(\x0b2\x18.warren.admin.v1.MessageR\x07message\x12\x1d\n\nbody_bytes\x18\x03 \x01(\x04R\tbodyBytes\x12 \n\tstored_ms\x18\x04 \x01(\x04H\x00R\x08storedMs\x88\x01\x01B\x0c\n\n_stored_ms\"T\n\x16DiscardMessagesRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x02 \x01(\x0cR\x04name\x12\x10\n\x03ids\x18\x03 \x03(\x04R\x03ids\"5\n\x17DiscardMessagesResponse\x12\x1a\n\x08messages\x18\x01 \x01(\x04R\x08messages\"\x81\x01\n\x0fTopicPermission\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x14\n\x05vhost\x18\x02 \x01(\tR\x05vhost\x12\x1a\n\x08exchange\x18\x03 \x01(\tR\x08exchange\x12\x14\n\x05write\x18\x04 \x01(\tR\x05write\x12\x12\n\x04read\x18\x05 \x01(\tR\x04read\"]\n\x19SetTopicPermissionRequest\x12@\n\npermission\x18\x01 \x01(\x0b2 .warren.admin.v1.TopicPermissionR\npermission\"I\n\x1aSetTopicPermissionResponse\x12+\n\x11unreachable_nodes\x18\x01 \x03(\x04R\x10unreachableNodes\"c\n\x1bClearTopicPermissionRequest\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x14\n\x05vhost\x18\x02 \x01(\tR\x05vhost\x12\x1a\n\x08exchange\x18\x03 \x01(\tR\x08exchange\"\x1e\n\x1cClearTopicPermissionResponse\"G\n\x1bListTopicPermissionsRequest\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x14\n\x05vhost\x18\x02 \x01(\tR\x05vhost\"b\n\x1cListTopicPermissionsResponse\x12B\n\x0bpermissions\x18\x01 \x03(\x0b2 .warren.admin.v1.TopicPermissionR\x0bpermissions\"\xa4\x01\n\x0eAddUserRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n\x08password\x18\x02 \x01(\tR\x08password\x12\x12\n\x04tags\x18\x03 \x03(\tR\x04tags\x12)\n\x10without_password\x18\x04 \x01(\x08R\x0fwithoutPassword\x12#\n\rpassword_hash\x18\x05 \x01(\tR\x0cpasswordHash\"\x11\n\x0fAddUserResponse\"}\n\x15ChangePasswordRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n\x08password\x18\x02 \x01(\tR\x08password\x12\x1e\n\ndisconnect\x18\x03 \x01(\x08R\ndisconnect\x12\x14\n\x05clear\x18\x04 \x01(\x08R\x05clear\"E\n\x16ChangePasswordResponse\x12+\n\x11unreachable_nodes\x18\x01 \x03(\x04R\x10unreachableNodes\"\'\n\x11DeleteUserRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\"A\n\x12DeleteUserResponse\x12+\n\x11unreachable_nodes\x18\x01 \x03(\x04R\x10unreachableNodes\"\x12\n\x10ListUsersRequest\"@\n\x11ListUsersResponse\x12+\n\x05users\x18\x01 \x03(\x0b2\x15.warren.admin.v1.UserR\x05users\"\x86\x01\n\x04User\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n\x04tags\x18\x02 \x03(\tR\x04tags\x12!\n\x0chas_password\x18\x03 \x01(\x08R\x0bhasPassword\x123\n\x06limits\x18\x04 \x01(\x0b2\x1b.warren.admin.v1.UserLimitsR\x06limits\"\x87\x01\n\nUserLimits\x12,\n\x0fmax_connections\x18\x01 \x01(\x04H\x00R\x0emaxConnections\x88\x01\x01\x12&\n\x0cmax_channels\x18\x02 \x01(\x04H\x01R\x0bmaxChannels\x88\x01\x01B\x12\n\x10_max_connectionsB\x0f\n\r_max_channels\"_\n\x14SetUserLimitsRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x123\n\x06limits\x18\x02 \x01(\x0b2\x1b.warren.admin.v1.UserLimitsR\x06limits\"\x17\n\x15SetUserLimitsResponse\"8\n\x0eSetTagsRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n\x04tags\x18\x02 \x03(\tR\x04tags\">\n\x0fSetTagsResponse\x12+\n\x11unreachable_nodes\x18\x01 \x03(\x04R\x10unreachableNodes\"T\n\x15SetPermissionsRequest\x12;\n\npermission\x18\x01 \x01(\x0b2\x1b.warren.admin.v1.PermissionR\npermission\"E\n\x16SetPermissionsResponse\x12+\n\x11unreachable_nodes\x18\x01 \x03(\x04R\x10unreachableNodes\"C\n\x17ClearPermissionsRequest\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x14\n\x05vhost\x18\x02 \x01(\tR\x05vhost\"G\n\x18ClearPermissionsResponse\x12+\n\x11unreachable_nodes\x18\x01 \x03(\x04R\x10unreachableNodes\"B\n\x16ListPermissionsRequest\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x14\n\x05vhost\x18\x02 \x01(\tR\x05vhost\"X\n\x17ListPermissionsResponse\x12=\n\x0bpermissions\x18\x01 \x03(\x0b2\x1b.warren.admin.v1.PermissionR\x0bpermissions\"~\n\nPermission\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x14\n\x05vhost\x18\x02 \x01(\tR\x05vhost\x12\x1c\n\tconfigure\x18\x03 \x01(\tR\tconfigure\x12\x14\n\x05write\x18\x04 \x01(\tR\x05write\x12\x12\n\x04read\x18\x05 \x01(\tR\x04read\"T\n\rExportRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12-\n\x12internal_exchanges\x18\x02 \x01(\x08R\x11internalExchanges\"a\n\x0eExportResponse\x12\x16\n\x05chunk\x18\x01 \x01(\x0cH\x00R\x05chunk\x12/\n\x04done\x18\x02 \x01(\x0b2\x19.warren.admin.v1.ExportedH\x00R\x04doneB\x06\n\x04part\":\n\x08Exported\x12\x18\n\x07objects\x18\x01 \x01(\x04R\x07objects\x12\x14\n\x05notes\x18\x02 \x03(\tR\x05notes\"k\n\rImportRequest\x12:\n\x07options\x18\x01 \x01(\x0b2\x1e.warren.admin.v1.ImportOptionsH\x00R\x07options\x12\x16\n\x05chunk\x18\x02 \x01(\x0cH\x00R\x05chunkB\x06\n\x04part\"l\n\rImportOptions\x12\x17\n\x07dry_run\x18\x01 \x01(\x08R\x06dryRun\x12\x14\n\x05prune\x18\x02 \x01(\x08R\x05prune\x12\x14\n\x05vhost\x18\x03 \x01(\tR\x05vhost\x12\x16\n\x06strict\x18\x04 \x01(\x08R\x06strict\"\xc0\x01\n\x0eImportResponse\x124\n\x07entries\x18\x01 \x01(\x0b2\x18.warren.admin.v1.EntriesH\x00R\x07entries\x127\n\x08progress\x18\x02 \x01(\x0b2\x19.warren.admin.v1.ProgressH\x00R\x08progress\x127\n\x06result\x18\x03 \x01(\x0b2\x1d.warren.admin.v1.ImportResultH\x00R\x06resultB\x06\n\x04part\";\n\x07Entries\x120\n\x07entries\x18\x01 \x03(\x0b2\x16.warren.admin.v1.EntryR\x07entries\"\x8c\x01\n\x05Entry\x12/\n\x06action\x18\x01 \x01(\x0e2\x17.warren.admin.v1.ActionR\x06action\x12\x12\n\x04kind\x18\x02 \x01(\tR\x04kind\x12\x14\n\x05vhost\x18\x03 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x04 \x01(\tR\x04name\x12\x14\n\x05cause\x18\x05 \x01(\tR\x05cause\"4\n\x08Progress\x12\x12\n\x04done\x18\x01 \x01(\rR\x04done\x12\x14\n\x05total\x18\x02 \x01(\rR\x05total\"\x8f\x02\n\x0cImportResult\x12\x18\n\x07created\x18\x01 \x01(\x04R\x07created\x12\x18\n\x07changed\x18\x02 \x01(\x04R\x07changed\x12\x18\n\x07deleted\x18\x03 \x01(\x04R\x07deleted\x12\x12\n\x04same\x18\x04 \x01(\x04R\x04same\x122\n\x07blocked\x18\x05 \x03(\x0b2\x18.warren.admin.v1.BlockedR\x07blocked\x12\x14\n\x05notes\x18\x06 \x03(\tR\x05notes\x12\x17\n\x07dry_run\x18\x07 \x01(\x08R\x06dryRun\x12(\n\romitted_links\x18\x08 \x01(\x04H\x00R\x0comittedLinks\x88\x01\x01B\x10\n\x0e_omitted_links\"3\n\x07Blocked\x12\x12\n\x04unit\x18\x01 \x01(\tR\x04unit\x12\x14\n\x05cause\x18\x02 \x01(\tR\x05cause\"g\n\x0bDiffRequest\x128\n\x07options\x18\x01 \x01(\x0b2\x1c.warren.admin.v1.DiffOptionsH\x00R\x07options\x12\x16\n\x05chunk\x18\x02 \x01(\x0cH\x00R\x05chunkB\x06\n\x04part\"#\n\x0bDiffOptions\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\"M\n\x0cDiffResponse\x12=\n\x0bdifferences\x18\x01 \x03(\x0b2\x1b.warren.admin.v1.DifferenceR\x0bdifferences\"\x93\x01\n\nDifference\x12/\n\x06change\x18\x01 \x01(\x0e2\x17.warren.admin.v1.ChangeR\x06change\x12\x12\n\x04kind\x18\x02 \x01(\tR\x04kind\x12\x14\n\x05vhost\x18\x03 \x01(\tR\x05vhost\x12\x12\n\x04name\x18\x04 \x01(\tR\x04name\x12\x16\n\x06fields\x18\x05 \x03(\tR\x06fields\"\xcf\x01\n\x0fStartJobRequest\x12=\n\x06create\x18\x01 \x01(\x0b2#.warren.admin.v1.CreateWithMessagesH\x00R\x06create\x128\n\x06verify\x18\x02 \x01(\x0b2\x1e.warren.admin.v1.VerifyRequestH\x00R\x06verify\x12<\n\x07restore\x18\x03 \x01(\x0b2 .warren.admin.v1.RestoreMessagesH\x00R\x07restoreB\x05\n\x03job\"(\n\x12CreateWithMessages\x12\x12\n\x04full\x18\x01 \x01(\x08R\x04full\"\xc7\x02\n\x0fRestoreMessages\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12>\n\tselection\x18\x02 \x01(\x0b2 .warren.admin.v1.BackupSelectionR\tselection\x12\x17\n\x07dry_run\x18\x03 \x01(\x08R\x06dryRun\x12\x1d\n\nshift_time\x18\x04 \x01(\x08R\tshiftTime\x12!\n\x0cskip_corrupt\x18\x05 \x01(\x08R\x0bskipCorrupt\x12)\n\x10allow_duplicates\x18\x06 \x01(\x08R\x0fallowDuplicates\x12-\n\x12assume_definitions\x18\x07 \x01(\x08R\x11assumeDefinitions\x12+\n\x11allow_unencrypted\x18\x08 \x01(\x08R\x10allowUnencrypted\"M\n\x0fBackupSelection\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x14\n\x05queue\x18\x02 \x01(\tR\x05queue\x12\x0e\n\x02to\x18\x03 \x01(\tR\x02to\"@\n\x10StartJobResponse\x12,\n\x03job\x18\x01 \x01(\x0b2\x1a.warren.admin.v1.BackupJobR\x03job\"3\n\x0fListJobsRequest\x12\x17\n\x04node\x18\x01 \x01(\x04H\x00R\x04node\x88\x01\x01B\x07\n\x05_node\"B\n\x10ListJobsResponse\x12.\n\x04jobs\x18\x01 \x03(\x0b2\x1a.warren.admin.v1.BackupJobR\x04jobs\"\xf1\x03\n\tBackupJob\x12\x0e\n\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n\x04node\x18\x02 \x01(\x04R\x04node\x12\x16\n\x06action\x18\x03 \x01(\tR\x06action\x12\x17\n\x07dry_run\x18\x04 \x01(\x08R\x06dryRun\x12\x1d\n\nstarted_by\x18\x05 \x01(\tR\tstartedBy\x12\x1d\n\nstarted_ms\x18\x06 \x01(\x04R\tstartedMs\x12\x1e\n\x08ended_ms\x18\x07 \x01(\x04H\x00R\x07endedMs\x88\x01\x01\x12\x16\n\x06backup\x18\x08 \x01(\tR\x06backup\x12\x16\n\x06queues\x18\t \x01(\x04R\x06queues\x12\x1a\n\x08messages\x18\n \x01(\x04R\x08messages\x12\x12\n\x04done\x18\x0b \x01(\x04R\x04done\x12\x18\n\x07skipped\x18\x0c \x01(\x04R\x07skipped\x12\x18\n\x07expired\x18\r \x01(\x04R\x07expired\x12\x14\n\x05bytes\x18\x0e \x01(\x04R\x05bytes\x12\x16\n\x06faults\x18\x0f \x03(\tR\x06faults\x12\x14\n\x05error\x18\x10 \x01(\tR\x05error\x12\x1c\n\tdiscarded\x18\x11 \x01(\x04R\tdiscarded\x12\x14\n\x05notes\x18\x12 \x03(\tR\x05notes\x12\x18\n\x07waiting\x18\x13 \x01(\tR\x07waitingB\x0b\n\t_ended_ms\"\x0f\n\rCreateRequest\"E\n\x0eCreateResponse\x123\n\x06backup\x18\x01 \x01(\x0b2\x1b.warren.admin.v1.BackupInfoR\x06backup\"\r\n\x0bListRequest\"\x82\x01\n\x0cListResponse\x12\x16\n\x06folder\x18\x01 \x01(\tR\x06folder\x125\n\x07backups\x18\x02 \x03(\x0b2\x1b.warren.admin.v1.BackupInfoR\x07backups\x12#\n\rmissing_nodes\x18\x03 \x03(\x04R\x0cmissingNodes\"\xb5\x02\n\nBackupInfo\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n\ncreated_ms\x18\x02 \x01(\x04R\tcreatedMs\x12\x14\n\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x18\n\x07objects\x18\x04 \x01(\x04R\x07objects\x12\x14\n\x05fault\x18\x05 \x01(\tR\x05fault\x12#\n\rother_cluster\x18\x06 \x01(\x08R\x0cotherCluster\x12\x14\n\x05nodes\x18\x07 \x03(\x04R\x05nodes\x12\x1c\n\tencrypted\x18\x08 \x01(\x08R\tencrypted\x12;\n\x08messages\x18\t \x01(\x0b2\x1f.warren.admin.v1.BackupMessagesR\x08messages\x12\x18\n\x07warning\x18\n \x01(\tR\x07warning\"u\n\x0eBackupMessages\x12\x14\n\x05count\x18\x01 \x01(\x04R\x05count\x12\x16\n\x06queues\x18\x02 \x01(\x04R\x06queues\x12\x14\n\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x1f\n\x0badded_bytes\x18\x04 \x01(\x04R\naddedBytes\"P\n\rVerifyRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12+\n\x11allow_unencrypted\x18\x02 \x01(\x08R\x10allowUnencrypted\"s\n\x0eVerifyResponse\x123\n\x06backup\x18\x01 \x01(\x0b2\x1b.warren.admin.v1.BackupInfoR\x06backup\x12\x16\n\x06faults\x18\x02 \x03(\tR\x06faults\x12\x14\n\x05notes\x18\x03 \x03(\tR\x05notes\"\x84\x02\n\x0eRestoreRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x17\n\x07dry_run\x18\x02 \x01(\x08R\x06dryRun\x12\x14\n\x05prune\x18\x03 \x01(\x08R\x05prune\x12>\n\tselection\x18\x04 \x01(\x0b2 .warren.admin.v1.BackupSelectionR\tselection\x12#\n\rwithout_links\x18\x05 \x01(\x08R\x0cwithoutLinks\x12\x1d\n\nlinks_only\x18\x06 \x01(\x08R\tlinksOnly\x12+\n\x11allow_unencrypted\x18\x07 \x01(\x08R\x10allowUnencrypted\"\x7f\n\x17AddAdministratorRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12/\n\x13certificate_request\x18\x02 \x01(\x0cR\x12certificateRequest\x12\x1f\n\x0bttl_seconds\x18\x03 \x01(\x04R\nttlSeconds\"j\n\x18AddAdministratorResponse\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\x12 \n\x0bcertificate\x18\x02 \x01(\x0cR\x0bcertificate\x12\x1c\n\tauthority\x18\x03 \x01(\x0cR\tauthority\"\x1b\n\x19ListAdministratorsRequest\"d\n\x1aListAdministratorsResponse\x12F\n\x0eadministrators\x18\x01 \x03(\x0b2\x1e.warren.admin.v1.AdministratorR\x0eadministrators\"\x86\x01\n\rAdministrator\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12\x17\n\x07made_ms\x18\x03 \x01(\x04R\x06madeMs\x12\x19\n\x08until_ms\x18\x04 \x01(\x04R\x07untilMs\x12\x1d\n\nrevoked_ms\x18\x05 \x01(\x04R\trevokedMs\"B\n\x1aRevokeAdministratorRequest\x12$\n\radministrator\x18\x01 \x01(\tR\radministrator\"d\n\x1bRevokeAdministratorResponse\x12\x18\n\x07warning\x18\x01 \x01(\tR\x07warning\x12+\n\x11unreachable_nodes\x18\x02 \x03(\x04R\x10unreachableNodes\"\x83\x01\n\x12SearchAuditRequest\x124\n\x06filter\x18\x01 \x01(\x0b2\x1c.warren.admin.v1.AuditFilterR\x06filter\x12!\n\x0cnewest_first\x18\x02 \x01(\x08R\x0bnewestFirst\x12\x14\n\x05limit\x18\x03 \x01(\x04R\x05limit\"\xe3\x01\n\x0bAuditFilter\x12\x19\n\x08since_ms\x18\x01 \x01(\x04R\x07sinceMs\x12\x1e\n\x08until_ms\x18\x02 \x01(\x04H\x00R\x07untilMs\x88\x01\x01\x12\x12\n\x04user\x18\x03 \x01(\tR\x04user\x12\x18\n\x07address\x18\x04 \x01(\tR\x07address\x12\x16\n\x06action\x18\x05 \x01(\tR\x06action\x12\x14\n\x05vhost\x18\x06 \x01(\tR\x05vhost\x12\x16\n\x06object\x18\x07 \x01(\tR\x06object\x12\x18\n\x07outcome\x18\x08 \x01(\tR\x07outcomeB\x0b\n\t_until_ms\"]\n\x13SearchAuditResponse\x12\x18\n\x07records\x18\x01 \x03(\tR\x07records\x12,\n\x03end\x18\x02 \x01(\x0b2\x1a.warren.admin.v1.SearchEndR\x03end\"h\n\tSearchEnd\x126\n\x07missing\x18\x01 \x03(\x0b2\x1c.warren.admin.v1.MissingNodeR\x07missing\x12#\n\rdamaged_lines\x18\x02 \x01(\x04R\x0cdamagedLines\"K\n\x0bMissingNode\x12\x12\n\x04node\x18\x01 \x01(\x04R\x04node\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n\x05cause\x18\x03 \x01(\tR\x05cause\"\x9a\x03\n\x14ExplainAccessRequest\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x1f\n\x08password\x18\x02 \x01(\tH\x00R\x08password\x88\x01\x01\x12\x19\n\x05vhost\x18\x03 \x01(\tH\x01R\x05vhost\x88\x01\x01\x12\x1e\n\npermission\x18\x04 \x01(\tR\npermission\x12\x19\n\x05queue\x18\x05 \x01(\tH\x02R\x05queue\x88\x01\x01\x12\x1f\n\x08exchange\x18\x06 \x01(\tH\x03R\x08exchange\x88\x01\x01\x12$\n\x0brouting_key\x18\x07 \x01(\tH\x04R\nroutingKey\x88\x01\x01\x12 \n\tclient_id\x18\x08 \x01(\tH\x05R\x08clientId\x88\x01\x01\x12\x1d\n\x07address\x18\t \x01(\tH\x06R\x07address\x88\x01\x01\x12\x17\n\x07for_api\x18\n \x01(\x08R\x06forApiB\x0b\n\t_passwordB\x08\n\x06_vhostB\x08\n\x06_queueB\x0b\n\t_exchangeB\x0e\n\x0c_routing_keyB\x0c\n\n_client_idB\n\n\x08_address\"\xcf\x01\n\x15ExplainAccessResponse\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x12\n\x04tags\x18\x02 \x03(\tR\x04tags\x12\'\n\rexpires_at_ms\x18\x03 \x01(\x04H\x00R\x0bexpiresAtMs\x88\x01\x01\x12\x14\n\x05steps\x18\x04 \x03(\tR\x05steps\x12=\n\tdecisions\x18\x05 \x03(\x0b2\x1f.warren.admin.v1.AccessDecisionR\tdecisionsB\x10\n\x0e_expires_at_ms\"t\n\x0eAccessDecision\x12\x16\n\x06action\x18\x01 \x01(\tR\x06action\x12\x18\n\x07backend\x18\x02 \x01(\tR\x07backend\x12\x18\n\x07allowed\x18\x03 \x01(\x08R\x07allowed\x12\x16\n\x06reason\x18\x04 \x01(\tR\x06reason\">\n\x14ConfigureNodeRequest\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value\"\x11\n\x0fStopNodeRequest\"\x15\n\x13ListFindingsRequest\"F\n\x14ListFindingsResponse\x12.\n\x06checks\x18\x01 \x03(\x0b2\x16.warren.admin.v1.CheckR\x06checks\"\x9a\x01\n\x05Check\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n\x08category\x18\x02 \x01(\tR\x08category\x12\x19\n\x08is_error\x18\x03 \x01(\x08R\x07isError\x12\x10\n\x03fix\x18\x04 \x01(\tR\x03fix\x124\n\x08findings\x18\x05 \x03(\x0b2\x18.warren.admin.v1.FindingR\x08findings\"=\n\x07Finding\x12\x18\n\x07subject\x18\x01 \x01(\tR\x07subject\x12\x18\n\x07message\x18\x02 \x01(\tR\x07message\"\x15\n\x13DescribeNodeRequest\"\x1b\n\x19ReloadCertificatesRequest\"\xa3\x05\n\x0fNodeDescription\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n\x07version\x18\x02 \x01(\tR\x07version\x12\x10\n\x03pid\x18\x03 \x01(\rR\x03pid\x12\x18\n\x07running\x18\x04 \x01(\x08R\x07running\x12\x18\n\x07serving\x18\x05 \x01(\x08R\x07serving\x12\x16\n\x06alarms\x18\x06 \x03(\tR\x06alarms\x127\n\tlisteners\x18\x07 \x03(\x0b2\x19.warren.admin.v1.ListenerR\tlisteners\x12 \n\x0bconnections\x18\x08 \x01(\x04R\x0bconnections\x12%\n\x0eresident_bytes\x18\t \x01(\x04R\rresidentBytes\x121\n\x12memory_limit_bytes\x18\n \x01(\x04H\x00R\x10memoryLimitBytes\x88\x01\x01\x126\n\x15disk_free_limit_bytes\x18\x0b \x01(\x04H\x01R\x12diskFreeLimitBytes\x88\x01\x01\x12*\n\x0eexpected_nodes\x18\x0c \x01(\rH\x02R\rexpectedNodes\x88\x01\x01\x12\x1b\n\tuptime_ms\x18\r \x01(\x04R\x08uptimeMs\x12+\n\x0fdisk_free_bytes\x18\x0e \x01(\x04H\x03R\rdiskFreeBytes\x88\x01\x01\x12\x19\n\x08data_dir\x18\x0f \x01(\tR\x07dataDir\x12\x16\n\x06vhosts\x18\x10 \x01(\x04R\x06vhosts\x12\x16\n\x06queues\x18\x11 \x01(\x04R\x06queuesB\x15\n\x13_memory_limit_bytesB\x18\n\x16_disk_free_limit_bytesB\x11\n\x0f_expected_nodesB\x12\n\x10_disk_free_bytes\"\x8b\x01\n\x08Listener\x12\x1a\n\x08protocol\x18\x01 \x01(\tR\x08protocol\x12\x18\n\x07address\x18\x02 \x01(\tR\x07address\x122\n\x12certificate_expiry\x18\x03 \x01(\x03H\x00R\x11certificateExpiry\x88\x01\x01B\x15\n\x13_certificate_expiry\"\xbe\x01\n\x16ListMqttClientsRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x1b\n\tclient_id\x18\x02 \x01(\tR\x08clientId\x12\x14\n\x05topic\x18\x03 \x01(\tR\x05topic\x12!\n\tconnected\x18\x04 \x01(\x08H\x00R\tconnected\x88\x01\x01\x12\x14\n\x05after\x18\x05 \x01(\tR\x05after\x12\x14\n\x05limit\x18\x06 \x01(\rR\x05limitB\x0c\n\n_connected\"r\n\x17ListMqttClientsResponse\x125\n\x07clients\x18\x01 \x03(\x0b2\x1b.warren.admin.v1.MqttClientR\x07clients\x12\x17\n\x04next\x18\x02 \x01(\tH\x00R\x04next\x88\x01\x01B\x07\n\x05_next\"I\n\x14GetMqttClientRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x1b\n\tclient_id\x18\x02 \x01(\tR\x08clientId\"\xcf\x06\n\nMqttClient\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x1b\n\tclient_id\x18\x02 \x01(\tR\x08clientId\x12\x1c\n\tconnected\x18\x03 \x01(\x08R\tconnected\x12\x1a\n\x08imported\x18\x04 \x01(\x08R\x08imported\x12*\n\x0eexpiry_seconds\x18\x05 \x01(\rH\x00R\rexpirySeconds\x88\x01\x01\x12\"\n\nexpires_ms\x18\x06 \x01(\x04H\x01R\texpiresMs\x88\x01\x01\x12&\n\x0cconnected_ms\x18\x07 \x01(\x04H\x02R\x0bconnectedMs\x88\x01\x01\x12+\n\x0flast_contact_ms\x18\x08 \x01(\x04H\x03R\rlastContactMs\x88\x01\x01\x12\x17\n\x04node\x18\t \x01(\tH\x04R\x04node\x88\x01\x01\x12D\n\nconnection\x18\n \x01(\x0b2\x1f.warren.admin.v1.MqttConnectionH\x05R\nconnection\x88\x01\x01\x12\x19\n\x05queue\x18\x0b \x01(\tH\x06R\x05queue\x88\x01\x01\x12*\n\x0emessages_ready\x18\x0c \x01(\x04H\x07R\rmessagesReady\x88\x01\x01\x12<\n\x17messages_unacknowledged\x18\r \x01(\x04H\x08R\x16messagesUnacknowledged\x88\x01\x01\x12G\n\rsubscriptions\x18\x0e \x03(\x0b2!.warren.admin.v1.MqttSubscriptionR\rsubscriptions\x12-\n\x12subscription_count\x18\x0f \x01(\rR\x11subscriptionCount\x122\n\x04will\x18\x10 \x01(\x0b2\x19.warren.admin.v1.MqttWillH\tR\x04will\x88\x01\x01B\x11\n\x0f_expiry_secondsB\r\n\x0b_expires_msB\x0f\n\r_connected_msB\x12\n\x10_last_contact_msB\x07\n\x05_nodeB\r\n\x0b_connectionB\x08\n\x06_queueB\x11\n\x0f_messages_readyB\x1a\n\x18_messages_unacknowledgedB\x07\n\x05_will\"\x89\x02\n\x0eMqttConnection\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n\x04user\x18\x02 \x01(\tR\x04user\x12\x1b\n\tpeer_host\x18\x03 \x01(\tR\x08peerHost\x12\x1b\n\tpeer_port\x18\x04 \x01(\rR\x08peerPort\x12\x1a\n\x08protocol\x18\x05 \x01(\tR\x08protocol\x12\x10\n\x03tls\x18\x06 \x01(\x08R\x03tls\x12,\n\x12keep_alive_seconds\x18\x07 \x01(\rR\x10keepAliveSeconds\x12\x14\n\x05state\x18\x08 \x01(\tR\x05state\x12\x19\n\x05realm\x18\t \x01(\tH\x00R\x05realm\x88\x01\x01B\x08\n\x06_realm\"\xbb\x01\n\x10MqttSubscription\x12\x16\n\x06filter\x18\x01 \x01(\tR\x06filter\x12\x10\n\x03qos\x18\x02 \x01(\rR\x03qos\x12\x19\n\x08no_local\x18\x03 \x01(\x08R\x07noLocal\x12.\n\x13retain_as_published\x18\x04 \x01(\x08R\x11retainAsPublished\x12#\n\nidentifier\x18\x05 \x01(\rH\x00R\nidentifier\x88\x01\x01B\r\n\x0b_identifier\"\x9f\x01\n\x08MqttWill\x12#\n\rdelay_seconds\x18\x01 \x01(\rR\x0cdelaySeconds\x12\x1a\n\x06due_ms\x18\x02 \x01(\x04H\x00R\x05dueMs\x88\x01\x01\x12;\n\x07content\x18\x03 \x01(\x0b2\x1c.warren.admin.v1.MqttContentH\x01R\x07content\x88\x01\x01B\t\n\x07_due_msB\n\n\x08_content\"\x8c\x01\n\x0bMqttContent\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03qos\x18\x02 \x01(\rR\x03qos\x12\x16\n\x06retain\x18\x03 \x01(\x08R\x06retain\x12\x18\n\x07payload\x18\x04 \x01(\x0cR\x07payload\x12#\n\rpayload_bytes\x18\x05 \x01(\x04R\x0cpayloadBytes\"P\n\x1bDisconnectMqttClientRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x1b\n\tclient_id\x18\x02 \x01(\tR\x08clientId\"C\n\x1cDisconnectMqttClientResponse\x12#\n\rwas_connected\x18\x01 \x01(\x08R\x0cwasConnected\"J\n\x15EndMqttSessionRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x1b\n\tclient_id\x18\x02 \x01(\tR\x08clientId\"=\n\x16EndMqttSessionResponse\x12#\n\rwas_connected\x18\x01 \x01(\x08R\x0cwasConnected\"o\n\x13ListRetainedRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x16\n\x06filter\x18\x02 \x01(\tR\x06filter\x12\x14\n\x05after\x18\x03 \x01(\tR\x05after\x12\x14\n\x05limit\x18\x04 \x01(\rR\x05limit\"\x8c\x01\n\x14ListRetainedResponse\x12<\n\x08messages\x18\x01 \x03(\x0b2 .warren.admin.v1.RetainedMessageR\x08messages\x12\x17\n\x04next\x18\x02 \x01(\tH\x00R\x04next\x88\x01\x01\x12\x14\n\x05total\x18\x03 \x01(\x04R\x05totalB\x07\n\x05_next\"@\n\x12GetRetainedRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x14\n\x05topic\x18\x02 \x01(\tR\x05topic\"\xdc\x01\n\x0fRetainedMessage\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x14\n\x05topic\x18\x02 \x01(\tR\x05topic\x12!\n\x0cstored_bytes\x18\x03 \x01(\x04R\x0bstoredBytes\x12\"\n\nexpires_ms\x18\x04 \x01(\x04H\x00R\texpiresMs\x88\x01\x01\x12;\n\x07content\x18\x05 \x01(\x0b2\x1c.warren.admin.v1.MqttContentH\x01R\x07content\x88\x01\x01B\r\n\x0b_expires_msB\n\n\x08_content\"[\n\x15DeleteRetainedRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x16\n\x06filter\x18\x02 \x01(\tR\x06filter\x12\x14\n\x05after\x18\x03 \x01(\tR\x05after\"T\n\x16DeleteRetainedResponse\x12\x18\n\x07deleted\x18\x01 \x01(\x04R\x07deleted\x12\x17\n\x04next\x18\x02 \x01(\tH\x00R\x04next\x88\x01\x01B\x07\n\x05_next\"c\n\x15ImportRetainedRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x124\n\x08messages\x18\x02 \x03(\x0b2\x18.warren.admin.v1.MessageR\x08messages\"\x18\n\x16ImportRetainedResponse\"\xb3\x01\n\x07MqttBan\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x12\n\x04type\x18\x02 \x01(\tR\x04type\x12\x14\n\x05value\x18\x03 \x01(\tR\x05value\x12\x16\n\x06reason\x18\x04 \x01(\tR\x06reason\x12\x12\n\x04user\x18\x05 \x01(\tR\x04user\x12\x1d\n\ncreated_ms\x18\x06 \x01(\x04R\tcreatedMs\x12\x1d\n\nexpires_ms\x18\x07 \x01(\x04R\texpiresMs\"A\n\x13ListMqttBansRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x14\n\x05after\x18\x02 \x01(\tR\x05after\"f\n\x14ListMqttBansResponse\x12,\n\x04bans\x18\x01 \x03(\x0b2\x18.warren.admin.v1.MqttBanR\x04bans\x12\x17\n\x04next\x18\x02 \x01(\tH\x00R\x04next\x88\x01\x01B\x07\n\x05_next\"\x99\x01\n\x14CreateMqttBanRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x12\n\x04type\x18\x02 \x01(\tR\x04type\x12\x14\n\x05value\x18\x03 \x01(\tR\x05value\x12\x16\n\x06reason\x18\x04 \x01(\tR\x06reason\x12\x1d\n\x07seconds\x18\x05 \x01(\x04H\x00R\x07seconds\x88\x01\x01B\n\n\x08_seconds\"V\n\x14DeleteMqttBanRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x12\n\x04type\x18\x02 \x01(\tR\x04type\x12\x14\n\x05value\x18\x03 \x01(\tR\x05value\"\x17\n\x15DeleteMqttBanResponse\"\xaa\x01\n\tMqttTrace\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x1b\n\tclient_id\x18\x02 \x01(\tR\x08clientId\x12\x12\n\x04user\x18\x03 \x01(\tR\x04user\x12\x1d\n\ncreated_ms\x18\x04 \x01(\x04R\tcreatedMs\x12\x1d\n\nexpires_ms\x18\x05 \x01(\x04R\texpiresMs\x12\x18\n\x07running\x18\x06 \x01(\x08R\x07running\"-\n\x15ListMqttTracesRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\"L\n\x16ListMqttTracesResponse\x122\n\x06traces\x18\x01 \x03(\x0b2\x1a.warren.admin.v1.MqttTraceR\x06traces\"u\n\x15StartMqttTraceRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x1b\n\tclient_id\x18\x02 \x01(\tR\x08clientId\x12\x1d\n\x07seconds\x18\x03 \x01(\x04H\x00R\x07seconds\x88\x01\x01B\n\n\x08_seconds\"a\n\x14ReadMqttTraceRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x1b\n\tclient_id\x18\x02 \x01(\tR\x08clientId\x12\x16\n\x06cursor\x18\x03 \x01(\tR\x06cursor\"\xf6\x01\n\x15ReadMqttTraceResponse\x120\n\x05trace\x18\x01 \x01(\x0b2\x1a.warren.admin.v1.MqttTraceR\x05trace\x12;\n\x07packets\x18\x02 \x03(\x0b2!.warren.admin.v1.MqttTracedPacketR\x07packets\x12\x16\n\x06cursor\x18\x03 \x01(\tR\x06cursor\x12\x19\n\x08has_more\x18\x04 \x01(\x08R\x07hasMore\x12\x18\n\x07dropped\x18\x05 \x01(\x04R\x07dropped\x12!\n\x0csilent_nodes\x18\x06 \x03(\tR\x0bsilentNodes\"\xb5\x01\n\x10MqttTracedPacket\x12\x17\n\x07time_ms\x18\x01 \x01(\x04R\x06timeMs\x12\x12\n\x04node\x18\x02 \x01(\tR\x04node\x12\x12\n\x04peer\x18\x03 \x01(\tR\x04peer\x12\x1c\n\tdirection\x18\x04 \x01(\tR\tdirection\x12\x12\n\x04type\x18\x05 \x01(\tR\x04type\x12\x14\n\x05bytes\x18\x06 \x01(\x04R\x05bytes\x12\x18\n\x07details\x18\x07 \x01(\tR\x07details\"K\n\x16DeleteMqttTraceRequest\x12\x14\n\x05vhost\x18\x01 \x01(\tR\x05vhost\x12\x1b\n\tclient_id\x18\x02 \x01(\tR\x08clientId\"\x19\n\x17DeleteMqttTraceResponse*\x87\x01\n\tNodeState\x12\x1a\n\x16NODE_STATE_UNSPECIFIED\x10\x00\x12\x15\n\x11NODE_STATE_ACTIVE\x10\x01\x12\x17\n\x13NODE_STATE_DRAINING\x10\x02\x12\x16\n\x12NODE_STATE_LEAVING\x10\x03\x12\x16\n\x12NODE_STATE_REMOVED\x10\x04*\x7f\n\nQueueOrder\x12\x1b\n\x17QUEUE_ORDER_UNSPECIFIED\x10\x00\x12\x18\n\x14QUEUE_ORDER_MESSAGES\x10\x01\x12\x1c\n\x18QUEUE_ORDER_PUBLISH_RATE\x10\x02\x12\x1c\n\x18QUEUE_ORDER_DELIVER_RATE\x10\x03*\x81\x01\n\x07AckMode\x12\x18\n\x14ACK_MODE_UNSPECIFIED\x10\x00\x12\x14\n\x10ACK_MODE_REQUEUE\x10\x01\x12\x10\n\x0cACK_MODE_ACK\x10\x02\x12\x1f\n\x1bACK_MODE_REJECT_AND_REQUEUE\x10\x03\x12\x13\n\x0fACK_MODE_REJECT\x10\x04*\x86\x01\n\x06Action\x12\x16\n\x12ACTION_UNSPECIFIED\x10\x00\x12\x11\n\rACTION_CREATE\x10\x01\x12\x11\n\rACTION_CHANGE\x10\x02\x12\x13\n\x0fACTION_CONFLICT\x10\x03\x12\x16\n\x12ACTION_UNSUPPORTED\x10\x04\x12\x11\n\rACTION_DELETE\x10\x05*Z\n\x06Change\x12\x16\n\x12CHANGE_UNSPECIFIED\x10\x00\x12\x10\n\x0cCHANGE_ADDED\x10\x01\x12\x12\n\x0eCHANGE_REMOVED\x10\x02\x12\x12\n\x0eCHANGE_CHANGED\x10\x032\xa3\x0f\n\x07Cluster\x12^\n\rClusterStatus\x12%.warren.admin.v1.ClusterStatusRequest\x1a&.warren.admin.v1.ClusterStatusResponse\x12G\n\nCreateMute\x12\".warren.admin.v1.CreateMuteRequest\x1a\x15.warren.admin.v1.Mute\x12U\n\nDeleteMute\x12\".warren.admin.v1.DeleteMuteRequest\x1a#.warren.admin.v1.DeleteMuteResponse\x12L\n\x0bWatchEvents\x12#.warren.admin.v1.WatchEventsRequest\x1a\x16.warren.admin.v1.Event0\x01\x12d\n\x0fCreateJoinToken\x12\'.warren.admin.v1.CreateJoinTokenRequest\x1a(.warren.admin.v1.CreateJoinTokenResponse\x12a\n\x0eListJoinTokens\x12&.warren.admin.v1.ListJoinTokensRequest\x1a\'.warren.admin.v1.ListJoinTokensResponse\x12d\n\x0fRevokeJoinToken\x12\'.warren.admin.v1.RevokeJoinTokenRequest\x1a(.warren.admin.v1.RevokeJoinTokenResponse\x12P\n\x0cGetAuthority\x12$.warren.admin.v1.GetAuthorityRequest\x1a\x1a.warren.admin.v1.Authority\x12V\n\x0fRotateAuthority\x12\'.warren.admin.v1.RotateAuthorityRequest\x1a\x1a.warren.admin.v1.Authority\x12L\n\x07AddNode\x12\x1f.warren.admin.v1.AddNodeRequest\x1a .warren.admin.v1.AddNodeResponse\x12O\n\tDrainNode\x12!.warren.admin.v1.DrainNodeRequest\x1a\x1d.warren.admin.v1.WorkProgress0\x01\x12U\n\nResumeNode\x12\".warren.admin.v1.ResumeNodeRequest\x1a#.warren.admin.v1.ResumeNodeResponse\x12Q\n\nRemoveNode\x12\".warren.admin.v1.RemoveNodeRequest\x1a\x1d.warren.admin.v1.WorkProgress0\x01\x12S\n\x0bReplaceNode\x12#.warren.admin.v1.ReplaceNodeRequest\x1a\x1d.warren.admin.v1.WorkProgress0\x01\x12^\n\rResizeCluster\x12%.warren.admin.v1.ResizeClusterRequest\x1a&.warren.admin.v1.ResizeClusterResponse\x12U\n\nListShards\x12\".warren.admin.v1.ListShardsRequest\x1a#.warren.admin.v1.ListShardsResponse\x12S\n\x0bMoveReplica\x12#.warren.admin.v1.MoveReplicaRequest\x1a\x1d.warren.admin.v1.WorkProgress0\x01\x12Y\n\x0eTransferLeader\x12&.warren.admin.v1.TransferLeaderRequest\x1a\x1d.warren.admin.v1.WorkProgress0\x01\x12R\n\tRebalance\x12!.warren.admin.v1.RebalanceRequest\x1a\".warren.admin.v1.RebalanceResponse\x12a\n\x0eRecoverCluster\x12&.warren.admin.v1.RecoverClusterRequest\x1a\'.warren.admin.v1.RecoverClusterResponse\x12[\n\x0cRecoverShard\x12$.warren.admin.v1.RecoverShardRequest\x1a%.warren.admin.v1.RecoverShardResponse\x12X\n\x0bPredictLoss\x12#.warren.admin.v1.PredictLossRequest\x1a$.warren.admin.v1.PredictLossResponse2\xc2\x06\n\x06Vhosts\x12O\n\x08AddVhost\x12 .warren.admin.v1.AddVhostRequest\x1a!.warren.admin.v1.AddVhostResponse\x12X\n\x0bChangeVhost\x12#.warren.admin.v1.ChangeVhostRequest\x1a$.warren.admin.v1.ChangeVhostResponse\x12X\n\x0bDeleteVhost\x12#.warren.admin.v1.DeleteVhostRequest\x1a$.warren.admin.v1.DeleteVhostResponse\x12U\n\nListVhosts\x12\".warren.admin.v1.ListVhostsRequest\x1a#.warren.admin.v1.ListVhostsResponse\x12a\n\x0eSetVhostLimits\x12&.warren.admin.v1.SetVhostLimitsRequest\x1a\'.warren.admin.v1.SetVhostLimitsResponse\x12d\n\x0fSetVhostTracing\x12\'.warren.admin.v1.SetVhostTracingRequest\x1a(.warren.admin.v1.SetVhostTracingResponse\x12W\n\nListQueues\x12$.warren.admin.v1.ListContentsRequest\x1a#.warren.admin.v1.ListQueuesResponse\x12]\n\rListExchanges\x12$.warren.admin.v1.ListContentsRequest\x1a&.warren.admin.v1.ListExchangesResponse\x12[\n\x0cListBindings\x12$.warren.admin.v1.ListContentsRequest\x1a%.warren.admin.v1.ListBindingsResponse2\xaf\x02\n\nParameters\x12[\n\x0cSetParameter\x12$.warren.admin.v1.SetParameterRequest\x1a%.warren.admin.v1.SetParameterResponse\x12a\n\x0eClearParameter\x12&.warren.admin.v1.ClearParameterRequest\x1a\'.warren.admin.v1.ClearParameterResponse\x12a\n\x0eListParameters\x12&.warren.admin.v1.ListParametersRequest\x1a\'.warren.admin.v1.ListParametersResponse2\xdf\x04\n\x05Links\x12g\n\x10SetLinkParameter\x12(.warren.admin.v1.SetLinkParameterRequest\x1a).warren.admin.v1.SetLinkParameterResponse\x12m\n\x12ClearLinkParameter\x12*.warren.admin.v1.ClearLinkParameterRequest\x1a+.warren.admin.v1.ClearLinkParameterResponse\x12m\n\x12ListLinkParameters\x12*.warren.admin.v1.ListLinkParametersRequest\x1a+.warren.admin.v1.ListLinkParametersResponse\x12R\n\tListLinks\x12!.warren.admin.v1.ListLinksRequest\x1a\".warren.admin.v1.ListLinksResponse\x12X\n\x0bRestartLink\x12#.warren.admin.v1.RestartLinkRequest\x1a$.warren.admin.v1.RestartLinkResponse\x12a\n\x0eDescribeQueues\x12&.warren.admin.v1.DescribeQueuesRequest\x1a\'.warren.admin.v1.DescribeQueuesResponse2\xf5\x02\n\x08Policies\x12R\n\tSetPolicy\x12!.warren.admin.v1.SetPolicyRequest\x1a\".warren.admin.v1.SetPolicyResponse\x12X\n\x0bClearPolicy\x12#.warren.admin.v1.ClearPolicyRequest\x1a$.warren.admin.v1.ClearPolicyResponse\x12[\n\x0cListPolicies\x12$.warren.admin.v1.ListPoliciesRequest\x1a%.warren.admin.v1.ListPoliciesResponse\x12^\n\rPreviewPolicy\x12%.warren.admin.v1.PreviewPolicyRequest\x1a&.warren.admin.v1.PreviewPolicyResponse2\x94\x03\n\nStatistics\x12M\n\x0bGetOverview\x12#.warren.admin.v1.GetOverviewRequest\x1a\x19.warren.admin.v1.Overview\x12f\n\x0fListQueueStatus\x12\'.warren.admin.v1.ListQueueStatusRequest\x1a(.warren.admin.v1.ListQueueStatusResponse0\x01\x12f\n\x0fListConnections\x12\'.warren.admin.v1.ListConnectionsRequest\x1a(.warren.admin.v1.ListConnectionsResponse0\x01\x12g\n\x10CloseConnections\x12(.warren.admin.v1.CloseConnectionsRequest\x1a).warren.admin.v1.CloseConnectionsResponse2\x95\x02\n\x08Messages\x12L\n\x07Publish\x12\x1f.warren.admin.v1.PublishRequest\x1a .warren.admin.v1.PublishResponse\x12\\\n\x0bGetMessages\x12#.warren.admin.v1.GetMessagesRequest\x1a$.warren.admin.v1.GetMessagesResponse(\x010\x01\x12]\n\x0cMoveMessages\x12$.warren.admin.v1.MoveMessagesRequest\x1a%.warren.admin.v1.MoveMessagesResponse0\x012\xb1\x05\n\x06Queues\x12U\n\nPurgeQueue\x12\".warren.admin.v1.PurgeQueueRequest\x1a#.warren.admin.v1.PurgeQueueResponse\x12X\n\x0bDeleteQueue\x12#.warren.admin.v1.DeleteQueueRequest\x1a$.warren.admin.v1.DeleteQueueResponse\x12[\n\x0cListMessages\x12$.warren.admin.v1.ListMessagesRequest\x1a%.warren.admin.v1.ListMessagesResponse\x12a\n\x0eSearchMessages\x12&.warren.admin.v1.SearchMessagesRequest\x1a\'.warren.admin.v1.SearchMessagesResponse\x12d\n\x0fDiscardMessages\x12\'.warren.admin.v1.DiscardMessagesRequest\x1a(.warren.admin.v1.DiscardMessagesResponse\x12j\n\x11ListStreamOffsets\x12).warren.admin.v1.ListStreamOffsetsRequest\x1a*.warren.admin.v1.ListStreamOffsetsResponse\x12d\n\x0fSetStreamOffset\x12\'.warren.admin.v1.SetStreamOffsetRequest\x1a(.warren.admin.v1.SetStreamOffsetResponse2\x9c\t\n\x05Users\x12L\n\x07AddUser\x12\x1f.warren.admin.v1.AddUserRequest\x1a .warren.admin.v1.AddUserResponse\x12a\n\x0eChangePassword\x12&.warren.admin.v1.ChangePasswordRequest\x1a\'.warren.admin.v1.ChangePasswordResponse\x12U\n\nDeleteUser\x12\".warren.admin.v1.DeleteUserRequest\x1a#.warren.admin.v1.DeleteUserResponse\x12R\n\tListUsers\x12!.warren.admin.v1.ListUsersRequest\x1a\".warren.admin.v1.ListUsersResponse\x12L\n\x07SetTags\x12\x1f.warren.admin.v1.SetTagsRequest\x1a .warren.admin.v1.SetTagsResponse\x12^\n\rSetUserLimits\x12%.warren.admin.v1.SetUserLimitsRequest\x1a&.warren.admin.v1.SetUserLimitsResponse\x12a\n\x0eSetPermissions\x12&.warren.admin.v1.SetPermissionsRequest\x1a\'.warren.admin.v1.SetPermissionsResponse\x12g\n\x10ClearPermissions\x12(.warren.admin.v1.ClearPermissionsRequest\x1a).warren.admin.v1.ClearPermissionsResponse\x12d\n\x0fListPermissions\x12\'.warren.admin.v1.ListPermissionsRequest\x1a(.warren.admin.v1.ListPermissionsResponse\x12m\n\x12SetTopicPermission\x12*.warren.admin.v1.SetTopicPermissionRequest\x1a+.warren.admin.v1.SetTopicPermissionResponse\x12s\n\x14ClearTopicPermission\x12,.warren.admin.v1.ClearTopicPermissionRequest\x1a-.warren.admin.v1.ClearTopicPermissionResponse\x12s\n\x14ListTopicPermissions\x12,.warren.admin.v1.ListTopicPermissionsRequest\x1a-.warren.admin.v1.ListTopicPermissionsResponse2\xf2\x01\n\x0bDefinitions\x12K\n\x06Export\x12\x1e.warren.admin.v1.ExportRequest\x1a\x1f.warren.admin.v1.ExportResponse0\x01\x12M\n\x06Import\x12\x1e.warren.admin.v1.ImportRequest\x1a\x1f.warren.admin.v1.ImportResponse(\x010\x01\x12G\n\x04Diff\x12\x1c.warren.admin.v1.DiffRequest\x1a\x1d.warren.admin.v1.DiffResponse(\x010\x012\xd4\x03\n\x06Backup\x12I\n\x06Create\x12\x1e.warren.admin.v1.CreateRequest\x1a\x1f.warren.admin.v1.CreateResponse\x12C\n\x04List\x12\x1c.warren.admin.v1.ListRequest\x1a\x1d.warren.admin.v1.ListResponse\x12I\n\x06Verify\x12\x1e.warren.admin.v1.VerifyRequest\x1a\x1f.warren.admin.v1.VerifyResponse\x12M\n\x07Restore\x12\x1f.warren.admin.v1.RestoreRequest\x1a\x1f.warren.admin.v1.ImportResponse0\x01\x12O\n\x08StartJob\x12 .warren.admin.v1.StartJobRequest\x1a!.warren.admin.v1.StartJobResponse\x12O\n\x08ListJobs\x12 .warren.admin.v1.ListJobsRequest\x1a!.warren.admin.v1.ListJobsResponse2\xda\x02\n\x0eAdministrators\x12g\n\x10AddAdministrator\x12(.warren.admin.v1.AddAdministratorRequest\x1a).warren.admin.v1.AddAdministratorResponse\x12m\n\x12ListAdministrators\x12*.warren.admin.v1.ListAdministratorsRequest\x1a+.warren.admin.v1.ListAdministratorsResponse\x12p\n\x13RevokeAdministrator\x12+.warren.admin.v1.RevokeAdministratorRequest\x1a,.warren.admin.v1.RevokeAdministratorResponse2c\n\x05Audit\x12Z\n\x0bSearchAudit\x12#.warren.admin.v1.SearchAuditRequest\x1a$.warren.admin.v1.SearchAuditResponse0\x012\xb0\x04\n\x0bDiagnostics\x12V\n\x0cDescribeNode\x12$.warren.admin.v1.DescribeNodeRequest\x1a .warren.admin.v1.NodeDescription\x12b\n\x12ReloadCertificates\x12*.warren.admin.v1.ReloadCertificatesRequest\x1a .warren.admin.v1.NodeDescription\x12X\n\rConfigureNode\x12%.warren.admin.v1.ConfigureNodeRequest\x1a .warren.admin.v1.NodeDescription\x12N\n\x08StopNode\x12 .warren.admin.v1.StopNodeRequest\x1a .warren.admin.v1.NodeDescription\x12[\n\x0cListFindings\x12$.warren.admin.v1.ListFindingsRequest\x1a%.warren.admin.v1.ListFindingsResponse\x12^\n\rExplainAccess\x12%.warren.admin.v1.ExplainAccessRequest\x1a&.warren.admin.v1.ExplainAccessResponse2\xa0\x0b\n\x04Mqtt\x12d\n\x0fListMqttClients\x12\'.warren.admin.v1.ListMqttClientsRequest\x1a(.warren.admin.v1.ListMqttClientsResponse\x12S\n\rGetMqttClient\x12%.warren.admin.v1.GetMqttClientRequest\x1a\x1b.warren.admin.v1.MqttClient\x12s\n\x14DisconnectMqttClient\x12,.warren.admin.v1.DisconnectMqttClientRequest\x1a-.warren.admin.v1.DisconnectMqttClientResponse\x12a\n\x0eEndMqttSession\x12&.warren.admin.v1.EndMqttSessionRequest\x1a\'.warren.admin.v1.EndMqttSessionResponse\x12[\n\x0cListRetained\x12$.warren.admin.v1.ListRetainedRequest\x1a%.warren.admin.v1.ListRetainedResponse\x12T\n\x0bGetRetained\x12#.warren.admin.v1.GetRetainedRequest\x1a .warren.admin.v1.RetainedMessage\x12a\n\x0eDeleteRetained\x12&.warren.admin.v1.DeleteRetainedRequest\x1a\'.warren.admin.v1.DeleteRetainedResponse\x12a\n\x0eImportRetained\x12&.warren.admin.v1.ImportRetainedRequest\x1a\'.warren.admin.v1.ImportRetainedResponse\x12[\n\x0cListMqttBans\x12$.warren.admin.v1.ListMqttBansRequest\x1a%.warren.admin.v1.ListMqttBansResponse\x12P\n\rCreateMqttBan\x12%.warren.admin.v1.CreateMqttBanRequest\x1a\x18.warren.admin.v1.MqttBan\x12^\n\rDeleteMqttBan\x12%.warren.admin.v1.DeleteMqttBanRequest\x1a&.warren.admin.v1.DeleteMqttBanResponse\x12a\n\x0eListMqttTraces\x12&.warren.admin.v1.ListMqttTracesRequest\x1a\'.warren.admin.v1.ListMqttTracesResponse\x12T\n\x0eStartMqttTrace\x12&.warren.admin.v1.StartMqttTraceRequest\x1a\x1a.warren.admin.v1.MqttTrace\x12^\n\rReadMqttTrace\x12%.warren.admin.v1.ReadMqttTraceRequest\x1a&.warren.admin.v1.ReadMqttTraceResponse\x12d\n\x0fDeleteMqttTrace\x12\'.warren.admin.v1.DeleteMqttTraceRequest\x1a(.warren.admin.v1.DeleteMqttTraceResponseb\x06proto3";

@@ -14,7 +14,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ("Check and diagnose", &["problem", "health", "doctor", "top", "audit", "auth", "perf"]),
     ("Manage the cluster", &["cluster", "node", "shard", "backup", "admin", "tls"]),
     ("Manage queues and clients",
-        &["queue", "exchange", "binding", "message", "connection", "channel", "consumer"]),
+        &["queue", "exchange", "binding", "message", "connection", "channel", "consumer", "mqtt"]),
     ("Manage definitions", &["user", "vhost", "policy", "parameter", "link", "definitions"]),
     ("Move from RabbitMQ", &["migrate", "rabbitmq-server", "rabbitmqctl"]),
 ];

@@ -23,6 +23,7 @@ mod import;
 mod link;
 mod message;
 mod migrate;
+mod mqtt;
 mod node;
 mod output;
 mod parameter;
@@ -102,6 +103,8 @@ enum Command {
     Channel(connection::Arguments<connection::Channels>),
     /// Inspect consumers.
     Consumer(connection::Arguments<connection::Consumers>),
+    /// Manage MQTT clients, their sessions and retained messages.
+    Mqtt(mqtt::Arguments),
     /// Watch nodes, queues and connections.
     Top(top::Arguments),
     /// Publish, get and move messages.
@@ -180,6 +183,7 @@ pub fn run(server: &Server) -> i32 {
         Some(Command::Connection(arguments)) => connection::run(arguments),
         Some(Command::Channel(arguments)) => connection::run_channels(arguments),
         Some(Command::Consumer(arguments)) => connection::run_consumers(arguments),
+        Some(Command::Mqtt(arguments)) => mqtt::run(arguments),
         Some(Command::Top(arguments)) => top::run(&arguments),
         Some(Command::Message(arguments)) => message::run(arguments),
         Some(Command::Completions(it)) => help::completions(&it, command_line()),

@@ -40,6 +40,9 @@ enum Action {
         kind: String,
         /// The queue, exchange, link or node. Without it, all objects are muted.
         name: Option<String>,
+        /// Mute the objects whose names match this pattern. A `*` matches any text.
+        #[arg(long, conflicts_with = "name")]
+        pattern: Option<String>,
         /// Mute only in this vhost. Without it, all vhosts are muted.
         #[arg(long)]
         vhost: Option<String>,
@@ -69,6 +72,7 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<i32> {
             Action::Mute {
                 kind,
                 name,
+                pattern,
                 vhost,
                 seconds,
                 reason,
@@ -76,12 +80,13 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<i32> {
                 let request = proto::CreateMuteRequest {
                     kind,
                     vhost,
-                    name,
+                    // An older node ignores the pattern, and must not mute all objects.
+                    name: name.or_else(|| pattern.clone()),
+                    name_pattern: pattern,
                     reason: reason.unwrap_or_default(),
                     seconds,
                 };
-                let response = cluster.create_mute(request).await;
-                let mute = response.map_err(refused)?.into_inner();
+                let mute = create_mute(&mut cluster, request).await?;
                 match is_json {
                     true => output::json(&mute_json(&mute))?,
                     false => println!("muted; undo it with `warren problem unmute {}`", mute.id),
@@ -99,6 +104,22 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<i32> {
         }
         Ok(0)
     })
+}
+
+async fn create_mute(
+    cluster: &mut ClusterClient<Connection>,
+    request: proto::CreateMuteRequest,
+) -> anyhow::Result<proto::Mute> {
+    let pattern = request.name_pattern.clone();
+    let response = cluster.create_mute(request).await;
+    let mute = response.map_err(refused)?.into_inner();
+    anyhow::ensure!(
+        mute.name_pattern == pattern,
+        "the node is older than 0.5.0, and has muted the pattern as a literal name; undo that \
+         with `warren problem unmute {}`",
+        mute.id
+    );
+    Ok(mute)
 }
 
 async fn health(cluster: &mut ClusterClient<Connection>) -> anyhow::Result<proto::ClusterHealth> {
@@ -232,7 +253,8 @@ fn mute_json(mute: &proto::Mute) -> Value {
         "id": mute.id,
         "kind": mute.kind,
         "vhost": mute.vhost,
-        "name": mute.name,
+        "name": mute.name.as_ref().filter(|_| mute.name_pattern.is_none()),
+        "name_pattern": mute.name_pattern,
         "reason": mute.reason,
         "user": mute.user,
         "created_ms": mute.created_ms,
@@ -243,11 +265,12 @@ fn mute_json(mute: &proto::Mute) -> Value {
 fn mute_row(mute: proto::Mute) -> [String; 7] {
     let or_all = |text: Option<String>| text.unwrap_or_else(|| "(all)".to_owned());
     let ends = mute.expires_ms.map(|it| between(now_ms(), it));
+    let pattern = mute.name_pattern.map(|it| format!("(pattern) {it}"));
     [
         mute.id,
         mute.kind,
         or_all(mute.vhost),
-        or_all(mute.name),
+        or_all(pattern.or(mute.name)),
         ends.unwrap_or_else(|| "never".to_owned()),
         mute.user,
         mute.reason,

@@ -36,6 +36,29 @@ impl<T: Described> Described for Option<T> {
     }
 }
 
+/// An optional field that is `null` instead of being omitted.
+#[derive(serde::Serialize)]
+#[serde(transparent)]
+pub(crate) struct Nullable<T>(Option<T>);
+
+impl<T: Described> Described for Nullable<T> {
+    const SCHEMA: Schema = Schema::Optional(&T::SCHEMA);
+}
+
+impl<T, U: Into<T>> From<Option<U>> for Nullable<T> {
+    fn from(value: Option<U>) -> Self {
+        Self(value.map(Into::into))
+    }
+}
+
+/// The JSON name of a field, which differs if the field's name is a keyword.
+pub(crate) const fn field_name(identifier: &'static str) -> &'static str {
+    match identifier.as_bytes() {
+        [b'r', b'#', ..] => identifier.split_at(2).1,
+        _ => identifier,
+    }
+}
+
 /// Defines serializable structs with their schemas. `= ["a", "b"]` lists the values of a string.
 macro_rules! described {
     (@schema $type:ty) => { <$type as Described>::SCHEMA };
@@ -49,7 +72,10 @@ macro_rules! described {
         impl Described for $name {
             const SCHEMA: $crate::route::Schema = $crate::route::Schema::Object(
                 stringify!($name),
-                &[$((stringify!($field), described!(@schema $type $(, $values)?)),)*],
+                &[$((
+                    $crate::described::field_name(stringify!($field)),
+                    described!(@schema $type $(, $values)?),
+                ),)*],
             );
         }
     )*};

@@ -125,6 +125,7 @@ impl From<tonic::Status> for Error {
         match status.code() {
             tonic::Code::InvalidArgument => Self::bad_request(reason),
             tonic::Code::NotFound => Self::missing(reason),
+            tonic::Code::PermissionDenied => Self::not_authorised("Access refused."),
             tonic::Code::FailedPrecondition => Self::conflict(reason),
             _ => Self::unavailable(reason),
         }

@@ -85,6 +85,7 @@ impl Cluster for Service {
             kind: wanted.kind,
             vhost: wanted.vhost,
             name: wanted.name,
+            name_pattern: wanted.name_pattern,
             reason: wanted.reason,
             seconds: wanted.seconds,
         };

@@ -19,4 +19,16 @@ impl Encoding {
             _ => (STANDARD.encode(body), "base64"),
         }
     }
+
+    /// Like [`Self::encode`], for the start of a body of `body_bytes`. Text that is truncated
+    /// inside a character is still shown as text.
+    pub fn encode_start(self, start: &[u8], body_bytes: u64) -> (String, &'static str) {
+        let is_truncated = (start.len() as u64) < body_bytes;
+        match str::from_utf8(start) {
+            Err(error) if self == Self::Auto && is_truncated && error.error_len().is_none() => {
+                self.encode(&start[..error.valid_up_to()])
+            }
+            _ => self.encode(start),
+        }
+    }
 }

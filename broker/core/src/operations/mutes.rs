@@ -7,11 +7,14 @@ use warren_cluster_core::rows::{Transaction, Write};
 
 use super::Refusal;
 use crate::definitions::Mute;
+use crate::definitions::mqtt::DEVICES_SINCE;
 use crate::topology::Topology;
 
 const MUTES_MAX: usize = 1000;
 /// This keeps the policymakers of one vhost from using up [`MUTES_MAX`].
 const MUTES_PER_VHOST_MAX: usize = 200;
+/// Each pattern is compared with the name of every object that has a problem.
+const PATTERNS_PER_SCOPE_MAX: usize = 20;
 /// A name that is not UTF-8 takes up to three times its 255 bytes as text.
 const TEXT_BYTES_MAX: usize = 1000;
 
@@ -31,6 +34,9 @@ pub fn set(topology: &Topology, mute: &Mute) -> Result<Transaction, Refusal> {
     let is_gone = |vhost: &&str| topology.vhost(vhost).is_none();
     if let Some(vhost) = mute.vhost.as_deref().filter(is_gone) {
         return Err(Refusal::NotFound(format!("no vhost '{vhost}'")));
+    }
+    if mute.is_pattern {
+        check_pattern(topology, mute)?;
     }
     let (id, mut writes) = (mute.id(), Vec::new());
     let (mut all, mut in_vhost) = (0, 0);
@@ -62,6 +68,27 @@ pub fn set(topology: &Topology, mute: &Mute) -> Result<Transaction, Refusal> {
         preconditions: Vec::new(),
         writes,
     })
+}
+
+fn check_pattern(topology: &Topology, mute: &Mute) -> Result<(), Refusal> {
+    if topology.cluster_version() < DEVICES_SINCE {
+        let text = "cannot mute by pattern until all nodes run 0.5.0 or later";
+        return Err(Refusal::Invalid(text.to_owned()));
+    }
+    let others = topology.mutes().map(|it| it.1).filter(|it| {
+        it.is_pattern
+            && (&it.kind, &it.vhost) == (&mute.kind, &mute.vhost)
+            && it.name != mute.name
+            && !it.has_expired(mute.created_ms)
+    });
+    if others.count() >= PATTERNS_PER_SCOPE_MAX {
+        return Err(Refusal::Invalid(format!(
+            "the kind {} has reached its limit of {PATTERNS_PER_SCOPE_MAX} patterns per vhost; \
+             delete some, or use a wider pattern",
+            mute.kind
+        )));
+    }
+    Ok(())
 }
 
 /// Deletes a mute. If `vhost` is given, the mute must belong to it.
@@ -169,6 +196,16 @@ mod tests {
         add(&mut topology, &mute("b", 999, 9)).unwrap();
         add(&mut topology, &mute("a", 999, 10)).unwrap();
         assert_eq!(topology.mutes().count(), 3);
+    }
+
+    #[test]
+    fn pattern_is_refused_until_all_nodes_know_patterns() {
+        let pattern = Mute {
+            is_pattern: true,
+            ..mute("a", 1, 0)
+        };
+        let refused = set(&topology(), &pattern).unwrap_err();
+        assert!(refused.to_string().contains("0.5.0"), "{refused}");
     }
 
     #[test]

@@ -5,6 +5,7 @@
 //! - The number of series in `/metrics` does not depend on the number of queues.
 
 mod clients;
+mod mqtt;
 mod node;
 mod queues;
 mod text;
@@ -37,6 +38,7 @@ use self::text::Text;
 use warren_runtime::background;
 use warren_runtime::broker::Broker;
 use warren_runtime::broker::statistics::Snapshot;
+use warren_runtime::devices::count_sessions;
 use warren_runtime::metrics::Registry;
 
 /// Limits the concurrent scrapes that have a series per object. Further scrapes wait up to the
@@ -62,6 +64,7 @@ struct Scrape {
     topology: Arc<Topology>,
     snapshot: Arc<Snapshot>,
     live: Live,
+    mqtt_sessions: Option<u64>,
     /// The query parameters of `/metrics/detailed`.
     query: Vec<(String, String)>,
     /// Each sum is computed in one pass for all families. These passes are nearly all the work of
@@ -177,10 +180,15 @@ async fn scrape(
     let Ok(live) = spawn_blocking(move || Live::of(&watched)).await else {
         return (StatusCode::SERVICE_UNAVAILABLE, "the node is shutting down").into_response();
     };
+    let snapshot = broker.snapshot().await;
     let scrape = Scrape {
         endpoint,
         live,
-        snapshot: broker.snapshot().await,
+        mqtt_sessions: match endpoint {
+            Endpoint::Aggregated | Endpoint::PerObject => count_sessions(&broker, &snapshot).await,
+            Endpoint::Detailed | Endpoint::MemoryBreakdown => None,
+        },
+        snapshot,
         topology: Arc::clone(&broker.topology()),
         broker,
         query: if endpoint == Endpoint::Detailed {

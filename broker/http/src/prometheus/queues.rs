@@ -96,7 +96,7 @@ impl Scrape {
             let own = own.filter(|it| queues.led.contains(&it.row.shard.0));
             for queue in own {
                 sums.internal_queues += 1;
-                if matches!(queue.exchange(), None | Some((OwnQueue::Delays, _))) {
+                if queue.is_holding() || matches!(queue.exchange(), Some((OwnQueue::Delays, _))) {
                     sums.delayed += queues.levels.get(queue.id()).map_or(0, |it| it.messages());
                 }
             }

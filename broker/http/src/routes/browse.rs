@@ -260,16 +260,9 @@ async fn list(call: Call) -> Answer {
 }
 
 pub(super) fn show(listed: &WaitingMessage) -> QueuedMessage {
-    let mut message = browse::contents(listed).unwrap_or_default();
+    let message = browse::contents(listed).unwrap_or_default();
     let truncated = (message.body.len() as u64) < listed.size;
-    // Text that is truncated inside a character is still shown as text.
-    if let Err(error) = str::from_utf8(&message.body)
-        && truncated
-        && error.error_len().is_none()
-    {
-        message.body.truncate(error.valid_up_to());
-    }
-    let (payload, payload_encoding) = Encoding::Auto.encode(&message.body);
+    let (payload, payload_encoding) = Encoding::Auto.encode_start(&message.body, listed.size);
     QueuedMessage {
         id: listed.id.0,
         due_at: listed.due.map(|it| it.0),

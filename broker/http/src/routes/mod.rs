@@ -22,6 +22,7 @@ mod listeners;
 mod membership;
 mod message_search;
 mod messages;
+mod mqtt;
 mod mutes;
 mod node_memory;
 mod nodes;
@@ -85,6 +86,7 @@ pub fn all() -> &'static [Route] {
             browse::routes,
             message_search::routes,
             streams::routes,
+            mqtt::routes,
             explain::routes,
             membership::routes,
             backups::routes,

@@ -19,6 +19,7 @@ const NEW_MUTE: Schema = Object(
     &[
         ("kind", Text),
         ("name", Optional(&Text)),
+        ("name_pattern", Optional(&Text)),
         ("reason", Optional(&Text)),
         ("seconds", Optional(&Integer)),
     ],
@@ -30,6 +31,7 @@ described! {
         kind: String,
         vhost: Option<String>,
         name: Option<String>,
+        name_pattern: Option<String>,
         reason: String,
         user: String,
         created_ms: u64,
@@ -60,7 +62,8 @@ impl Mute {
             id: mute.id(),
             kind: mute.kind.clone(),
             vhost: mute.vhost.clone(),
-            name: mute.name.clone(),
+            name: mute.exact_name().map(str::to_owned),
+            name_pattern: mute.name_pattern().map(str::to_owned),
             reason: mute.reason.clone(),
             user: mute.user.clone(),
             created_ms: mute.created_ms,
@@ -110,6 +113,7 @@ async fn create(call: Call) -> Answer {
         kind,
         vhost: vhost_of(&call)?.map(str::to_owned),
         name: fields.text("name")?.map(str::to_owned),
+        name_pattern: fields.text("name_pattern")?.map(str::to_owned),
         reason: fields.text("reason")?.unwrap_or_default().to_owned(),
         // The request refuses 0, and thereby a negative number.
         seconds: seconds.map(|it| u64::try_from(it).unwrap_or(0)),

@@ -2,6 +2,7 @@
 //!
 //! A mute is stored as a parameter of the component `mute`, without a vhost. Its name is the mute's
 //! id, and its value is a table. Nodes before 0.4.0 replicate such a row and ignore it.
+//! A pattern is stored as the name, so a node of 0.4.0 cannot take it for a mute of all objects.
 
 use sha2::{Digest as _, Sha256};
 use warren_protocol::table::FieldTable;
@@ -16,6 +17,8 @@ pub struct Mute {
     pub vhost: Option<String>,
     /// The object's name. `None` matches all objects.
     pub name: Option<String>,
+    /// Whether `*` in the name matches any text.
+    pub is_pattern: bool,
     pub reason: String,
     /// The user or the administrator that created the mute.
     pub user: String,
@@ -42,10 +45,24 @@ impl Mute {
             hash.update(part.map_or(u64::MAX, |it| it.len() as u64).to_le_bytes());
             hash.update(part.map_or("", String::as_str));
         }
+        if self.is_pattern {
+            hash.update("pattern");
+        }
         let digest = hash.finalize();
         let bytes = digest.iter().take(8);
         let number = bytes.fold(0, |number: u64, byte| (number << 8) | u64::from(*byte));
         format!("{number:016x}")
+    }
+
+    /// The name, unless it is a pattern.
+    #[must_use]
+    pub fn exact_name(&self) -> Option<&str> {
+        self.name.as_deref().filter(|_| !self.is_pattern)
+    }
+
+    #[must_use]
+    pub fn name_pattern(&self) -> Option<&str> {
+        self.name.as_deref().filter(|_| self.is_pattern)
     }
 
     #[must_use]
@@ -65,6 +82,9 @@ impl Mute {
                 table = table.with(field, text.as_str());
             }
         }
+        if self.is_pattern {
+            table = table.with("is_pattern", true);
+        }
         if let Some(expires_ms) = self.expires_ms {
             table = table.with("expires_ms", expires_ms.cast_signed());
         }
@@ -81,6 +101,7 @@ impl Mute {
             kind: text("kind")?,
             vhost: text("vhost"),
             name: text("name"),
+            is_pattern: table.get("is_pattern").is_some(),
             reason: text("reason")?,
             user: text("user")?,
             created_ms: time("created_ms")?,

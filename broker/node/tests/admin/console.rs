@@ -2,6 +2,7 @@
 
 mod browsing;
 mod consumers;
+mod devices;
 mod inspection;
 mod mutes;
 mod operations;

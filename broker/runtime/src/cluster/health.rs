@@ -36,6 +36,7 @@ pub fn mute(mute: &Mute) -> proto::Mute {
         kind: mute.kind.clone(),
         vhost: mute.vhost.clone(),
         name: mute.name.clone(),
+        name_pattern: mute.name_pattern().map(str::to_owned),
         reason: mute.reason.clone(),
         user: mute.user.clone(),
         created_ms: mute.created_ms,

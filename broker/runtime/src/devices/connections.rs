@@ -121,5 +121,6 @@ fn describe(connection: &Connection) -> proto::MqttConnection {
         tls: connection.tls.is_some(),
         keep_alive_seconds: connection.heartbeat as u32,
         state: connection.state.clone(),
+        realm: connection.realm.clone(),
     }
 }

@@ -47,7 +47,7 @@ impl Devices {
                     client.messages_unacknowledged = Some(unacked);
                 }
                 // The row of an ended session's queue is deleted a moment later.
-                Some(Reply::NoQueue) if client.imported => continue,
+                Some(Reply::NoQueue | Reply::Closed { .. }) if client.imported => continue,
                 _ => {}
             }
             if let Some(own) = &mut client.will {

@@ -80,7 +80,7 @@ impl Devices {
             ends_session,
         };
         let store = store.ok_or_else(|| self.no_session(&client_id))?;
-        match self.request(store, request).await {
+        match super::request(&self.broker, store, request).await {
             Some(MqttReply::Done) => Ok(()),
             Some(MqttReply::Ended(EndReason::TakenOver)) => Err(Status::aborted(format!(
                 "client '{client_id}' has reconnected meanwhile; try again, or ban it first"

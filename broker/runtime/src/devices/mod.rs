@@ -7,6 +7,7 @@
 //! | disconnecting clients and ending sessions | `evict.rs` |
 //! | retained messages | `retained.rs` |
 //! | bans and traces | `bans.rs`, `traces.rs` |
+//! | the gauge of sessions | `session_count.rs` |
 //!
 //! Invariants:
 //! - A call searches for a bounded time, and then returns the place at which to continue.
@@ -19,6 +20,7 @@ mod evict;
 mod merge;
 mod retained;
 mod search;
+mod session_count;
 mod traces;
 
 use std::sync::Arc;
@@ -42,6 +44,7 @@ use warren_broker_core::topology::{Queue, Topology, Vhost};
 use warren_cluster::cluster::Cluster;
 use warren_protocol::mqtt::topic;
 
+pub use self::session_count::count_sessions;
 use crate::broker::Broker;
 use crate::grpc_status::of_exception;
 use crate::messages::Caller;
@@ -135,26 +138,8 @@ impl Devices {
         Ok(())
     }
 
-    /// `None` if the store's leader does not respond in time.
-    async fn request(&self, store: &Queue, request: MqttRequest) -> Option<MqttReply> {
-        let input = |session, token| {
-            Input::Mqtt(Box::new(MqttInput {
-                store: store.id(),
-                owner: Owner { session, nonce: 0 },
-                token,
-                request,
-            }))
-        };
-        let shard = store.row.shard;
-        let reply = self.broker.query_leader(shard, input, RESPONSE_LIMIT);
-        match reply.await? {
-            Reply::Mqtt(reply) => Some(*reply),
-            _ => None,
-        }
-    }
-
     async fn query(&self, store: &Queue, query: Query) -> Result<Listing, Status> {
-        match self.request(store, MqttRequest::Inspect(query)).await {
+        match request(&self.broker, store, MqttRequest::Inspect(query)).await {
             Some(MqttReply::Listing(listing)) => Ok(listing),
             _ => Err(unavailable(store)),
         }
@@ -189,6 +174,24 @@ impl Devices {
             payload: Bytes::copy_from_slice(&message.payload[..shown]),
             payload_bytes: listed.size,
         })
+    }
+}
+
+/// `None` if the store's leader does not respond in time.
+async fn request(broker: &Broker, store: &Queue, request: MqttRequest) -> Option<MqttReply> {
+    let input = |session, token| {
+        Input::Mqtt(Box::new(MqttInput {
+            store: store.id(),
+            owner: Owner { session, nonce: 0 },
+            token,
+            request,
+        }))
+    };
+    let shard = store.row.shard;
+    let reply = broker.query_leader(shard, input, RESPONSE_LIMIT);
+    match reply.await? {
+        Reply::Mqtt(reply) => Some(*reply),
+        _ => None,
     }
 }
 

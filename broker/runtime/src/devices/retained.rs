@@ -60,6 +60,7 @@ impl Devices {
                 "" => (Bytes::new(), "#"),
                 given => (filter(given)?, given),
             };
+            self.describe_read(permitted);
             self.check_topic(Access::Read, permitted).await?;
             let Some(store) = self.store(StoreName::Retained) else {
                 return Ok(proto::ListRetainedResponse::default());
@@ -82,6 +83,7 @@ impl Devices {
             let filter = name("topic", topic)?;
             topic::check_name(topic)
                 .map_err(|error| Status::invalid_argument(format!("`topic` {error}")))?;
+            self.describe_read(topic);
             self.check_topic(Access::Read, topic).await?;
             let vhost = self.vhost.name();
             let missing = || {
@@ -132,6 +134,11 @@ impl Devices {
             let next = next.map(|it| text(&it));
             Ok(proto::DeleteRetainedResponse { deleted, next })
         })
+    }
+
+    fn describe_read(&self, filter: &str) {
+        let event = audit::Event::new("mqtt-retained", "browse").name(filter);
+        audit::describe(event.vhost(self.vhost.name()));
     }
 
     fn describe_deletion(&self, filter: &str, deleted: u64) {

@@ -20,6 +20,7 @@ use warren_cluster_core::ids::NodeId;
 
 use super::bans::selector;
 use super::{DETAILS_LIMIT, Devices};
+use crate::audit;
 use crate::broker::operations::ChangeError;
 use crate::broker::packet_traces::{PAGE_PACKETS, Page};
 use crate::broker::{Broker, events};
@@ -140,10 +141,17 @@ impl Devices {
             // A reader that sees a finished trace must have all of its packets.
             let described = describe(trace);
             let (pages, silent_nodes) = self.fetch_pages(trace, &cursor).await?;
+            let page = cursor.advance(pages);
+            // A reader that follows a trace polls, mostly without a result.
+            if !page.packets.is_empty() {
+                let event = audit::Event::new("mqtt-trace", "read").vhost(vhost);
+                let packets = page.packets.len() as u64;
+                audit::describe(event.name(client_id).with("packets", packets));
+            }
             Ok(proto::ReadMqttTraceResponse {
                 trace: Some(described),
                 silent_nodes,
-                ..cursor.advance(pages)
+                ..page
             })
         })
     }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use warren_broker_core::definitions::Mute;
+use warren_broker_core::glob;
 use warren_broker_core::operations::Refusal;
 use warren_broker_core::topology::Topology;
 
@@ -16,6 +17,8 @@ pub struct MuteRequest {
     pub kind: String,
     pub vhost: Option<String>,
     pub name: Option<String>,
+    /// It may be repeated as `name`, which is the only field that a node of 0.4.0 reads.
+    pub name_pattern: Option<String>,
     pub reason: String,
     /// `None` for a mute that does not expire.
     pub seconds: Option<u64>,
@@ -35,7 +38,12 @@ impl MuteRequest {
         if self.vhost.is_some() && (is_of_connections || !kind.class().has_vhost()) {
             return refuse(format!("a problem of the kind {} has no vhost", self.kind));
         }
-        if self.name.is_some() && kind.class() == Class::Backup {
+        let is_pattern = self.name_pattern.is_some();
+        if is_pattern && self.name.is_some() && self.name != self.name_pattern {
+            return refuse("a mute has either a name or a name pattern".to_owned());
+        }
+        let name = self.name_pattern.or(self.name);
+        if name.is_some() && kind.class() == Class::Backup {
             return refuse(format!("a problem of the kind {} has no name", self.kind));
         }
         if self.seconds.is_some_and(|it| it == 0 || it > SECONDS_MAX) {
@@ -46,7 +54,8 @@ impl MuteRequest {
         Ok(Mute {
             kind: self.kind,
             vhost: self.vhost,
-            name: self.name,
+            name,
+            is_pattern,
             reason: self.reason,
             user: user.to_owned(),
             created_ms: now_ms,
@@ -55,11 +64,12 @@ impl MuteRequest {
     }
 }
 
-/// A kind, a vhost and a name.
-type Key<'a> = (&'a str, Option<&'a str>, Option<&'a str>);
+/// A kind, a vhost, whether the name is a pattern, and the name.
+type Key<'a> = (&'a str, Option<&'a str>, bool, Option<&'a str>);
 
 fn key(mute: &Mute) -> Key<'_> {
-    (&mute.kind, mute.vhost.as_deref(), mute.name.as_deref())
+    let (vhost, name) = (mute.vhost.as_deref(), mute.name.as_deref());
+    (&mute.kind, vhost, mute.is_pattern, name)
 }
 
 /// The mutes that have not expired, in the order of their keys.
@@ -85,11 +95,28 @@ impl Mutes {
         }
         let text = name.map(String::from_utf8_lossy);
         let name = text.as_deref();
-        let scopes = [(vhost, name), (vhost, None), (None, name), (None, None)];
-        scopes.into_iter().find_map(|(vhost, name)| {
-            let wanted = (kind.name(), vhost, name);
-            let at = self.0.binary_search_by(|it| key(it).cmp(&wanted)).ok()?;
-            Some(Arc::clone(&self.0[at]))
+        let found = [vhost, None].into_iter().find_map(|vhost| {
+            name.and_then(|_| self.exact((kind.name(), vhost, false, name)))
+                .or_else(|| self.matching(kind.name(), vhost, name?))
+                .or_else(|| self.exact((kind.name(), vhost, false, None)))
+        });
+        found.cloned()
+    }
+
+    fn exact(&self, wanted: Key<'_>) -> Option<&Arc<Mute>> {
+        let at = self.0.binary_search_by(|it| key(it).cmp(&wanted)).ok()?;
+        self.0.get(at)
+    }
+
+    fn matching(&self, kind: &str, vhost: Option<&str>, name: &str) -> Option<&Arc<Mute>> {
+        let first = self
+            .0
+            .partition_point(|it| key(it) < (kind, vhost, true, None));
+        let rest = self.0[first..].iter();
+        let mut patterns = rest.take_while(|it| it.kind == kind && it.vhost.as_deref() == vhost);
+        patterns.find(|it| {
+            let pattern = it.name_pattern();
+            pattern.is_some_and(|it| glob::matches(it.as_bytes(), name.as_bytes()))
         })
     }
 }

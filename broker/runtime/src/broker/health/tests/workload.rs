@@ -257,6 +257,27 @@ fn mute_applies_to_its_scope_until_it_expires() {
 }
 
 #[test]
+fn asterisk_matches_any_text_only_in_a_pattern() {
+    let mut site = Site::new();
+    site.add_backlogs("a", 12);
+    site.add_backlogs("b", 1);
+    site.mute(Some("a"), Some("1*"), None);
+    assert_eq!(site.after(0).count(Kind::NoConsumers), 13);
+
+    let request = MuteRequest {
+        kind: "no-consumers".to_owned(),
+        vhost: Some("a".to_owned()),
+        name_pattern: Some("1*".to_owned()),
+        ..MuteRequest::default()
+    };
+    let mute = request.into_mute("ann", START_MS).unwrap();
+    let row = Mute::key(&mute.id()).encode();
+    site.world.put(row, mute.to_row().encode());
+    assert_eq!(site.world.topology.mutes().count(), 2);
+    assert_eq!(site.after(1000).count(Kind::NoConsumers), 9);
+}
+
+#[test]
 fn mute_is_refused_for_cluster_faults_and_if_it_could_never_match() {
     let is_valid = |kind: &str, vhost: Option<&str>, seconds| {
         let request = MuteRequest {
