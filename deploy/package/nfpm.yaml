@@ -20,8 +20,7 @@ contents:
   - src: files/share/doc/warren
     dst: /usr/share/doc/warren
     type: tree
-  - dst: /etc/warren
-    type: dir
+  # /etc/warren has no entry, because RPM would reset its group and mode at each upgrade.
   - src: files/share/doc/warren/warren.toml
     dst: /etc/warren/warren.toml
     type: config|noreplace
