@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from colours import Colour, Pair
-from release import CHECKED, Failure, Release, eventually, require
+from release import CHECKED, Failure, Release, eventually, require, run
 from switch import Switch
 
 DEPLOY = Path(__file__).resolve().parents[1]
@@ -120,7 +120,10 @@ def smoke(release: Release) -> None:
     try:
         release.helm("test", "--logs")
     except Failure as failure:
-        raise Failure(f"some queues are unavailable, or the release does not carry messages. {failure}") from failure
+        # Helm 4.2 and older do not print the log of an init container. An old image has none.
+        logs = ("logs", f"--namespace={release.namespace}", f"{release.prefix}-test", "--container=check")
+        reasons = f"{failure}\n{run('kubectl', *logs, codes=(0, 1))}"
+        raise Failure(f"some queues are unavailable, or the release does not carry messages. {reasons}") from failure
 
 
 def regression(release: Release) -> None:

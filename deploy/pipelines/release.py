@@ -111,6 +111,8 @@ class Release:
         pod = json.loads(self.kubectl("create", "--dry-run=client", "--output=json", "--filename=-", stdin=test))
         name = f"gate-{uuid.uuid4().hex[:8]}"
         pod["metadata"] = {"name": name, "labels": pod["metadata"]["labels"]}
+        # A load also runs while some shards are unavailable.
+        pod["spec"].pop("initContainers", None)
         container = pod["spec"]["containers"][0]
         uri = next(argument for argument in container["args"] if argument.startswith("--uri="))
         if service:

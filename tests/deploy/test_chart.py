@@ -10,7 +10,7 @@ import kubernetes_validate
 import pytest
 import yaml
 
-from tools import DEPLOY, WARREN, run
+from tools import DEPLOY, REPOSITORY, WARREN, run
 
 CHART = DEPLOY / "helm/warren"
 PRODUCTION = f"--values={CHART}/values-production.yaml"
@@ -32,9 +32,9 @@ EVERYTHING = (
 BLUE, GREEN = "--set=blueGreen.colour=blue", "--set=blueGreen.colour=green"
 
 
-def render(*arguments: str, release: str = "warren") -> dict[str, Any]:
+def render(*arguments: str, release: str = "warren", stdin: str = "") -> dict[str, Any]:
     """The chart's objects by `Kind/name`."""
-    objects = yaml.safe_load_all(run("helm", "template", release, CHART, *arguments).stdout)
+    objects = yaml.safe_load_all(run("helm", "template", release, CHART, *arguments, stdin=stdin).stdout)
     return {f"{it['kind']}/{it['metadata']['name']}": it for it in objects if it}
 
 
@@ -128,16 +128,23 @@ def test_pods_of_hooks_and_tests_are_not_taken_for_nodes() -> None:
     pods = [it for it in objects.values() if it["kind"] == "Pod"]
     pods += [it["spec"]["template"] for it in objects.values() if it["kind"] == "Job"]
     peers = objects["NetworkPolicy/warren"]["spec"]["ingress"][0]["from"][0]["podSelector"]["matchLabels"]
-    assert len(pods) == 4
+    assert len(pods) == 3
     for pod in pods:
         assert not objects["Service/warren"]["spec"]["selector"].items() <= pod["metadata"]["labels"].items()
         assert peers.items() <= pod["metadata"]["labels"].items()
 
 
 def test_helm_test_checks_all_shards_unless_the_image_is_too_old() -> None:
-    [container] = render()["Pod/warren-check"]["spec"]["containers"]
+    [container] = render()["Pod/warren-test"]["spec"]["initContainers"]
     run(WARREN, *container["args"], "--help")
-    assert "Pod/warren-check" not in render("--set=image.tag=0.3.0")
+    assert "initContainers" not in render("--set=image.tag=0.3.0")["Pod/warren-test"]["spec"]
+
+
+def test_helm_test_has_one_pod_so_that_it_never_prints_the_log_of_an_earlier_run() -> None:
+    objects = render(*EVERYTHING).values()
+    [pod] = (it for it in objects if it["metadata"].get("annotations", {}).get("helm.sh/hook") == "test")
+    # Helm 4.2 and older cannot print the logs of a pod with several containers.
+    assert len(pod["spec"]["containers"]) == 1
 
 
 @pytest.mark.parametrize(
@@ -176,6 +183,23 @@ def test_readme_names_only_values_that_exist() -> None:
         for key in name.split("."):
             assert key in values, name
             values = values[key]
+
+
+def test_translation_of_bitnamis_values_names_only_values_that_exist() -> None:
+    page = (REPOSITORY / "docs/operate/kubernetes-from-rabbitmq.md").read_text().partition("## Bitnami's chart")[2]
+    rows = [line.split("|")[1:3] for line in page.splitlines() if line.startswith("| `")]
+    assert rows
+    for theirs, ours in rows:
+        cell = theirs if ours.startswith(" the same") else ours
+        # These phrases name Warren's settings or the keys of a Secret, instead of values.
+        cell = re.sub(r".* in `config`|Omit .*|with the keys? .*", "", cell)
+        for name in re.findall(r"`(\w[\w.]*)`", cell):
+            values = yaml.safe_load((CHART / "values.yaml").read_text())
+            for key in name.removesuffix(".amqp").split("."):
+                assert key in values, name
+                values = values[key]
+    objects = render("--values=-", stdin=page.partition("```yaml")[2].partition("```")[0])
+    assert tomllib.loads(configuration(objects))["consumer_timeout"] == 600000
 
 
 def test_green_release_uses_the_service_secrets_and_quota_of_blue() -> None:

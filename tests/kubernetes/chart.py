@@ -126,8 +126,9 @@ def broken_cluster_test(_: Namespace) -> None:
     eventually(require_intact, seconds=600)
     RELEASE.kubectl("scale", "statefulset/warren", "--replicas=3")
     eventually(require_leaderless)
-    must_fail("warren-check", "helm", "test", f"--namespace={RELEASE.namespace}", RELEASE.name)
-    [check] = RELEASE.get("pod", "warren-check")["status"]["containerStatuses"]
+    error = must_fail("warren-test", "helm", "test", "--logs", f"--namespace={RELEASE.namespace}", RELEASE.name)
+    require("lost" not in error, f"the output contains the log of an earlier test: {error}")
+    [check] = RELEASE.get("pod", "warren-test")["status"]["initContainerStatuses"]
     ended = check["state"].get("terminated", {})
     require(ended.get("exitCode") == 3, f"the check has not reported unavailable shards: {ended}")
     upgrade("--force-conflicts")

@@ -3,10 +3,11 @@
 from release import Failure, require, run
 
 
-def must_fail(reason: str, *command: str) -> None:
+def must_fail(reason: str, *command: str) -> str:
+    """Returns the error, which includes the command's output."""
     try:
         run(*command)
     except Failure as failure:
         require(reason in str(failure), f"the error does not contain {reason!r}: {failure}")
-    else:
-        raise Failure(f"{command} succeeded, but should have failed with {reason!r}")
+        return str(failure)
+    raise Failure(f"{command} succeeded, but should have failed with {reason!r}")

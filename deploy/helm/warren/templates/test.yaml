@@ -1,5 +1,11 @@
-{{- /* The quality gates and the scenario tests copy this pod to run other loads. */ -}}
+{{- /*
+Both checks share one pod. Helm stops at the first pod that fails, and `helm test --logs` would then
+print the log that a second pod has left in an earlier run.
+
+The quality gates and the scenario tests copy this pod to run other loads.
+*/ -}}
 {{- $tls := .Values.tls }}
+{{- $privateCA := and $tls.enabled (not $tls.publicCA) }}
 {{- $host := include "warren.ownHost" . }}
 {{- $user := .Values.auth.username | urlquery | replace "+" "%20" }}
 {{- $config := dict }}
@@ -20,6 +26,14 @@ metadata:
     helm.sh/hook-delete-policy: before-hook-creation
 spec:
   {{- include "warren.clientPod" . | nindent 2 }}
+  {{- /* New queues avoid shards without a leader, so the load passes on a broken cluster. */}}
+  {{- /* Images before 0.4.0 lack the command that checks all shards. */}}
+  {{- if not (include "warren.isOldImage" .) }}
+  initContainers:
+    - name: check
+      args: [cluster, check, --timeout=30s]
+      {{- include "warren.adminContainer" . | nindent 6 }}
+  {{- end }}
   containers:
     - name: test
       {{- include "warren.clientContainer" . | nindent 6 }}
@@ -48,13 +62,16 @@ spec:
             secretKeyRef:
               name: {{ include "warren.authSecret" . | quote }}
               key: password
-      {{- if and $tls.enabled (not $tls.publicCA) }}
+      {{- if $privateCA }}
       volumeMounts:
         - {name: tls, mountPath: /etc/warren/tls}
+      {{- end }}
   volumes:
+    {{- include "warren.authVolume" . | nindent 4 }}
+    {{- if $privateCA }}
     - name: tls
       secret:
         secretName: {{ include "warren.tlsSecret" . | quote }}
         items:
           - {key: ca.crt, path: ca.crt}
-      {{- end }}
+    {{- end }}
