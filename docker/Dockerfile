@@ -20,15 +20,17 @@ RUN cargo build --profile dist --locked --package warren \
     && install -d -m 0770 -o 10001 -g 0 /out/var/lib/warren /out/run/warren
 
 # Debian, because Dockerfiles that extend RabbitMQ's image install packages with apt-get.
-FROM debian:bookworm-slim AS rabbitmq
+FROM debian:bookworm-slim@sha256:abd67ffcfa541b485a3dff59865ab629aa048a6c613e639d36e7456b0b229241 AS rabbitmq
 LABEL org.opencontainers.image.title="Warren" \
       org.opencontainers.image.description="A message broker that replaces RabbitMQ's image" \
       org.opencontainers.image.licenses="Apache-2.0"
 # User 999 owns the existing volumes of RabbitMQ. Its directories are open to all, as in RabbitMQ's
 # image, so that a new volume serves any `user:`.
+# Dockerfiles download plugins into /plugins. Warren ignores these files, and has some built in.
 RUN groupadd --system --gid 999 rabbitmq \
     && useradd --system --uid 999 --gid rabbitmq --home-dir /var/lib/rabbitmq rabbitmq \
-    && install -d -o rabbitmq -g rabbitmq /etc/rabbitmq /etc/rabbitmq/conf.d \
+    && install -d -o rabbitmq -g rabbitmq /etc/rabbitmq /etc/rabbitmq/conf.d /opt/rabbitmq/plugins \
+    && ln -s /opt/rabbitmq/plugins /plugins \
     && install -d -o rabbitmq -g rabbitmq -m 1777 /var/lib/rabbitmq /var/log/rabbitmq \
     && echo 'loopback_users.guest = false' > /etc/rabbitmq/conf.d/10-defaults.conf \
     && chown rabbitmq:rabbitmq /etc/rabbitmq/conf.d/10-defaults.conf
@@ -51,7 +53,7 @@ COPY --from=build /entrypoint/ /usr/local/bin/
 # BusyBox comes last, so that a package that is installed later replaces its command.
 ENV HOME=/var/lib/rabbitmq \
     PATH=$PATH:/opt/busybox
-WORKDIR /var/lib/rabbitmq
+# There is no WORKDIR, because Dockerfiles that extend RabbitMQ's image use paths relative to /.
 VOLUME /var/lib/rabbitmq
 EXPOSE 5671 5672 15671 15672 15691 15692 25672
 # It starts as root, gives the data directory to the node's user, and becomes that user.

@@ -9,7 +9,7 @@ import pytest
 from tools import run, source_files
 
 SETTINGS = Path(__file__).with_name("pyproject.toml")
-DIRECTORIES = ("deploy", "tests/auth", "tests/deploy", "tests/differential", "tests/kubernetes", "tests/package")
+DIRECTORIES = ("deploy", *(f"tests/{it}" for it in "auth deploy differential docker kubernetes package".split()))
 PYTHON = [path for path in source_files(*DIRECTORIES) if path.suffix == ".py"]
 
 

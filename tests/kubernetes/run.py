@@ -1,8 +1,8 @@
 """Tests the chart, the Terraform module and the quality gates on the cluster in KUBECONFIG.
 
 Use a test cluster with three zones and a default StorageClass. The scenarios create and delete the namespaces
-warren-scenarios, warren-promotion, warren-colours and warren-gitops, cordon Nodes, and need about 40 volumes. The
-namespaces are kept after a failure.
+warren-scenarios, warren-promotion, warren-colours, warren-gitops and warren-operator, cordon Nodes, and need about 45
+volumes. The namespaces are kept after a failure.
 """
 
 import argparse
@@ -18,9 +18,15 @@ import blue_green  # noqa: E402
 import chart  # noqa: E402
 import gitops  # noqa: E402
 import promotion  # noqa: E402
+import rabbitmq_operator  # noqa: E402
 
 # These scenarios install their own releases.
-STANDALONE = {"promotion": promotion.promotion, "blue-green": blue_green.blue_green, "gitops": gitops.gitops}
+STANDALONE = {
+    "promotion": promotion.promotion,
+    "blue-green": blue_green.blue_green,
+    "gitops": gitops.gitops,
+    "rabbitmq-operator": rabbitmq_operator.rabbitmq_operator,
+}
 SCENARIOS = {scenario.__name__.replace("_", "-"): scenario for scenario in chart.SCENARIOS} | STANDALONE
 
 
@@ -29,6 +35,7 @@ def main() -> int:
     parser.add_argument("scenarios", nargs="*", metavar="SCENARIO", help=f"default: {' '.join(SCENARIOS)}")
     parser.add_argument("--image", default="warren:local", help="an image that the Nodes have or can pull")
     parser.add_argument("--next-image", help="the image to upgrade to; default: the same")
+    parser.add_argument("--drop-in-image", default="warren:rabbitmq", help="the image with RabbitMQ's commands")
     parser.add_argument(
         "--stop-node", metavar="COMMAND", help="powers off the Node in $NODE; default: cordon it and kill its pods"
     )

@@ -107,6 +107,7 @@ const DEPLOY_PATHS: &[&str] = &[
     "tests/deploy/",
     "tests/differential/",
     "tests/package/",
+    "tests/docker/",
     "tests/kubernetes/",
     "broker/cli/",
     "broker/config/",
