@@ -74,7 +74,7 @@ impl Links for Service {
             .change(|topology: &Topology| links::clear(topology, key))
             .await?;
         tracing::info!(?it.vhost, it.component, ?it.name, %who, "parameter cleared");
-        warren_links::await_removed(&self.broker).await;
+        warren_links::await_removed(&self.broker, key).await;
         Ok(Response::new(proto::ClearLinkParameterResponse {}))
     }
 

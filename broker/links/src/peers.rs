@@ -8,6 +8,8 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use prost::Message as _;
 use warren_api::admin_v1::{Link, ListLinksResponse};
+use warren_broker_core::definitions::LinkKey;
+use warren_broker_core::definitions::links::Component;
 use warren_cluster::cluster::Cluster;
 use warren_cluster::task::BoxFuture;
 use warren_cluster_core::ids::NodeId;
@@ -142,17 +144,29 @@ pub async fn await_local_sources(broker: &Broker) {
     }
 }
 
-/// Waits until the links without a definition have stopped, so that a deleted shovel does not take
-/// the caller's next message. A node that does not respond stops its links by itself.
-pub fn await_removed(broker: &Broker) -> BoxFuture<'_, ()> {
+/// Waits until the links of a deleted parameter have stopped, so that a deleted shovel does not
+/// take the caller's next message. A node that does not respond stops its links by itself.
+pub fn await_removed<'a>(
+    broker: &'a Broker,
+    (vhost, component, name): (&'a str, Component, &'a str),
+) -> BoxFuture<'a, ()> {
     Box::pin(async move {
         let Some(cluster) = broker.cluster() else {
             return;
         };
-        let plan = plan(broker).await;
+        // A migration deletes many shovels concurrently, which must not wait for each other.
+        let shovel = LinkKey::of_shovel(vhost, name).id;
+        let plan = match component {
+            Component::Shovel => None,
+            _ => Some(plan(broker).await),
+        };
+        let is_removed = |id: &u64| match &plan {
+            None => *id == shovel,
+            Some(plan) => !plan.links.contains_key(id),
+        };
         let has_removed = |(_, response): (NodeId, Bytes)| {
             let running = Presence::decode(response).unwrap_or_default().links;
-            running.iter().any(|id| !plan.links.contains_key(id))
+            running.iter().any(is_removed)
         };
         let stopped = async {
             let ask = || query_all_nodes(&cluster, PRESENCE, b"wake");

@@ -139,7 +139,7 @@ async fn delete_shovel(call: Call) -> Answer {
     let key = (call.text("vhost")?, Component::Shovel, call.text("name")?);
     call.change(|topology: &Topology| links::clear(topology, key))
         .await?;
-    warren_links::await_removed(&call.broker).await;
+    warren_links::await_removed(&call.broker, key).await;
     answer::done()
 }
 
@@ -262,4 +262,26 @@ fn local_channel(link: &Link) -> Value {
             "drop_unroutable": link.unroutable,
         },
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_running_federation_link_has_a_local_channel() {
+        let status = |state: &str| {
+            federation_status(&Link {
+                kind: "exchange".to_owned(),
+                state: state.to_owned(),
+                forwarded: 7,
+                pending: 2,
+                ..Link::default()
+            })
+        };
+        let channel = &status("running")["local_channel"];
+        assert_eq!(channel["messages_unconfirmed"], 2);
+        assert_eq!(channel["message_stats"]["confirm"], 7);
+        assert_eq!(status(FAILED).get("local_channel"), None);
+    }
 }

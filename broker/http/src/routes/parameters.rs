@@ -176,7 +176,7 @@ async fn delete(call: Call) -> Answer {
         Some(key) => {
             call.change(|topology: &Topology| links::clear(topology, key))
                 .await?;
-            warren_links::await_removed(&call.broker).await;
+            warren_links::await_removed(&call.broker, key).await;
         }
         None => set_limits(&call, VhostLimits::default()).await?,
     }
