@@ -36,6 +36,7 @@ pub(crate) const TESTS: crate::Tests = crate::Tests {
         corrupt_pack_wrong_key_and_failed_backup_are_reported_and_lose_nothing,
         stopped_node_ends_its_backup_and_deletes_the_files_at_its_next_start,
         mqtt::mqtt_sessions_and_retained_messages_survive_a_kill_and_a_restore,
+        mqtt::restore_of_one_queue_keeps_the_expiry_and_the_will_of_only_its_session,
         restores::links_start_only_after_a_complete_restore_and_continue_at_their_position,
         restores::restored_links_keep_their_position_and_upstream_queue_under_another_name,
         restores::links_of_several_definitions_files_start_after_the_last_file,

@@ -9,7 +9,6 @@ use warren_broker_model::definitions::links::Component;
 use warren_config::protocols::OptionalProtocol;
 
 use super::held::Held;
-use super::mqtt;
 use super::queues::{self, Key, Queue, Queues, title};
 use super::settings::{Policies, Settings};
 use super::source::Source;
@@ -36,7 +35,6 @@ pub(super) struct Facts {
     has_other_listener: bool,
     /// The protocols for which the node of this cluster listens.
     served: Vec<OptionalProtocol>,
-    mqtt: mqtt::State,
     held: Vec<Held>,
     ignores_delayed: bool,
     history_exchanges: usize,
@@ -64,14 +62,14 @@ impl Facts {
             .iter()
             .map(|it| it["protocol"].as_str().map(str::to_owned));
         let protocols = Vec::from_iter(protocols);
-        let has_other_listener = protocols.contains(&None) && has_other_listener(source).await;
+        let has_other_listener =
+            protocols.contains(&None) && source.listens_for(&OTHER_PROTOCOLS).await;
         let exchanges = source.list("exchanges", "columns=vhost,type").await?;
         let queues = source.queues().await?;
         Ok(Self {
             policies: source.policies().await?,
             read_permissions: source.read_permissions().await?,
             overview: source.overview().await?.clone(),
-            mqtt: mqtt::State::of(source, &queues).await?,
             queues,
             protocols,
             has_other_listener,
@@ -117,17 +115,6 @@ impl Facts {
     }
 }
 
-/// Without statistics, the overview has no listeners, but RabbitMQ's health check still works.
-async fn has_other_listener(source: &Source) -> bool {
-    for protocol in OTHER_PROTOCOLS {
-        let path = format!("health/checks/protocol-listener/{protocol}");
-        if source.get(&path).await.is_ok() {
-            return true;
-        }
-    }
-    false
-}
-
 /// Whether a parameter in a definitions file defines a shovel or a federation upstream.
 pub(super) fn is_link(parameter: &Value) -> bool {
     parameter["component"]
@@ -160,7 +147,6 @@ pub(super) fn findings(facts: &Facts) -> Vec<Finding> {
     let is_stream = |(_, queue): &(_, Queue)| queue.is_stream;
     let (streams, others): (Queues, Queues) = facts.queues.clone().into_iter().partition(is_stream);
     let obstacles = closed
-        .chain(facts.mqtt.losses(&facts.queues))
         .chain(queues::unmovable(&others))
         .map(|it| (true, it));
     let held = facts.held.iter().filter_map(|it| {
@@ -198,10 +184,6 @@ fn describe_clients(facts: &Facts, protocol: &str, count: usize) -> (bool, Strin
                 format!("{text}; add {name} to warren.protocols on the nodes of this cluster"),
             )
         }
-        Some(OptionalProtocol::Mqtt | OptionalProtocol::WebMqtt) => (
-            false,
-            format!("{text}; retained messages are not moved, so publish them again"),
-        ),
         Some(_) => (false, format!("{text}, which this cluster serves")),
     }
 }

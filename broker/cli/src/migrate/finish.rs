@@ -33,7 +33,7 @@ pub(super) struct Accepted {
     /// Finish although fewer messages have arrived in some queues than have left their source.
     #[arg(long)]
     accept_differences: bool,
-    /// Finish although some MQTT state, such as retained messages, has not moved.
+    /// Finish although some MQTT state, such as delayed wills, has not moved.
     #[arg(long)]
     accept_mqtt_losses: bool,
 }
@@ -84,6 +84,9 @@ impl Migration {
         let rows = self.verify(&goal, &readings, &to).await?;
         print(&rows, self.target.json)?;
         self.explain(&rows);
+        if direction == Direction::In {
+            self.copy_retained(&to, true).await?;
+        }
         let losses = self.mqtt_losses(direction, from).await?;
         for text in &losses {
             self.say(&format!("warning: {text}"));

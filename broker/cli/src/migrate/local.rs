@@ -12,6 +12,7 @@ use tonic::{Code, Status};
 use super::ledger::Ledger;
 use super::queues::{Key, Queue, Queues};
 use super::record::{PARAMETER_PREFIX, Record, Records};
+use super::retained::Mark;
 use super::schedule::{Room, Schedule, Schedules};
 use super::settings::Policies;
 use super::source::{Source, percent_encoded};
@@ -21,6 +22,7 @@ use crate::{link, output};
 use warren_api::admin_v1 as proto;
 use warren_api::admin_v1::cluster_client::ClusterClient;
 use warren_api::admin_v1::diagnostics_client::DiagnosticsClient;
+use warren_api::admin_v1::mqtt_client::MqttClient;
 use warren_api::admin_v1::parameters_client::ParametersClient;
 use warren_api::admin_v1::policies_client::PoliciesClient;
 use warren_api::admin_v1::queues_client::QueuesClient;
@@ -34,6 +36,8 @@ const KEEP_ORDER: &str = "dest-keep-order";
 const NAME_BYTES_MAX: usize = 200;
 /// The queues in one call of `DescribeQueues`.
 const DESCRIBED_MAX: usize = 500;
+/// The size of a page of messages or of retained topics.
+const PAGE_SIZE: u32 = 500;
 /// The changes in flight. Each waits for a commit, and a deletion also for the end of its shovel.
 const CONCURRENT_CHANGES_MAX: usize = 64;
 
@@ -191,10 +195,18 @@ impl Local {
         self.vhosts.is_empty() || self.vhosts.iter().any(|it| it == vhost)
     }
 
-    pub(super) async fn cluster_id(&self) -> Result<String> {
+    async fn status(&self) -> Result<proto::ClusterStatusResponse> {
         let mut client = ClusterClient::new(self.connection());
         let status = client.cluster_status(proto::ClusterStatusRequest {}).await;
-        Ok(status.map_err(refused)?.into_inner().id)
+        Ok(status.map_err(refused)?.into_inner())
+    }
+
+    pub(super) async fn cluster_id(&self) -> Result<String> {
+        Ok(self.status().await?.id)
+    }
+
+    pub(super) async fn version(&self) -> Result<u32> {
+        Ok(self.status().await?.version)
     }
 
     /// The protocols other than AMQP for which the connected node listens.
@@ -280,9 +292,7 @@ impl Local {
 
     /// The number of shovels that this cluster can run for the selected vhosts.
     pub(super) async fn room(&self) -> Result<Room> {
-        let mut client = ClusterClient::new(self.connection());
-        let status = client.cluster_status(proto::ClusterStatusRequest {}).await;
-        let status = status.map_err(refused)?.into_inner();
+        let status = self.status().await?;
         let nodes = status
             .nodes
             .iter()
@@ -512,17 +522,92 @@ impl Local {
         Ok(serde_json::from_value(value.unwrap_or_default()).unwrap_or_default())
     }
 
-    async fn parameters(&self, direction: Direction) -> Result<BTreeMap<String, Value>> {
+    /// The marks of the selected vhosts.
+    pub(super) async fn retained_marks(&self) -> Result<BTreeMap<String, Mark>> {
+        let parameters = self.parameters(Direction::In).await?;
+        let marks = parameters.values().filter_map(|it| {
+            let vhost = it["vhost"].as_str().filter(|it| self.is_selected(it))?;
+            Some((vhost.to_owned(), Mark::from_json(it)?))
+        });
+        Ok(marks.collect())
+    }
+
+    pub(super) async fn set_retained_mark(&self, vhost: &str, mark: &Mark) -> Result<()> {
+        let prefix = Direction::In.parameter_prefix();
+        let name = format!("{prefix}retained:{}", stable_name(vhost));
+        self.set_parameters([(name, mark.to_json(vhost))]).await
+    }
+
+    pub(super) async fn import_retained(
+        &self,
+        vhost: &str,
+        messages: Vec<proto::Message>,
+    ) -> Result<()> {
+        if !messages.is_empty() {
+            let (mut client, vhost) = (MqttClient::new(self.connection()), vhost.to_owned());
+            let request = proto::ImportRetainedRequest { vhost, messages };
+            client.import_retained(request).await.map_err(refused)?;
+        }
+        Ok(())
+    }
+
+    /// A page of the retained messages whose topics follow `after`.
+    pub(super) async fn retained(
+        &self,
+        vhost: &str,
+        after: String,
+    ) -> Result<proto::ListRetainedResponse> {
+        let request = proto::ListRetainedRequest {
+            vhost: vhost.to_owned(),
+            filter: String::new(),
+            after,
+            limit: PAGE_SIZE,
+        };
+        let mut client = MqttClient::new(self.connection());
+        let response = client.list_retained(request).await;
+        Ok(response.map_err(refused)?.into_inner())
+    }
+
+    /// The routing keys of a queue's messages, from the id `from` on. A missing queue has none.
+    pub(super) async fn routing_keys(&self, key: &Key, mut from: u64) -> Result<Vec<String>> {
+        let (mut client, mut keys) = (QueuesClient::new(self.connection()), Vec::new());
+        while from != 0 {
+            let request = proto::ListMessagesRequest {
+                vhost: key.0.clone(),
+                name: key.1.clone().into(),
+                from,
+                limit: PAGE_SIZE,
+            };
+            let page = match client.list_messages(request).await {
+                Err(status) if status.code() == Code::NotFound => break,
+                response => response.map_err(refused)?.into_inner(),
+            };
+            let found = page
+                .messages
+                .iter()
+                .filter_map(|it| it.routing_key.as_ref());
+            keys.extend(found.map(|it| output::lossy(it)));
+            from = page.next;
+        }
+        Ok(keys)
+    }
+
+    pub(super) async fn has_parameter(&self, name: &str) -> Result<bool> {
+        let all = self.all_parameters().await?;
+        Ok(all.iter().any(|it| it.name == name))
+    }
+
+    async fn all_parameters(&self) -> Result<Vec<proto::Parameter>> {
         let mut client =
             ParametersClient::new(self.connection()).max_decoding_message_size(ANSWER_BYTES_MAX);
         let response = client
             .list_parameters(proto::ListParametersRequest {})
             .await;
-        let all = response
-            .map_err(refused)?
-            .into_inner()
-            .parameters
-            .into_iter();
+        Ok(response.map_err(refused)?.into_inner().parameters)
+    }
+
+    async fn parameters(&self, direction: Direction) -> Result<BTreeMap<String, Value>> {
+        let all = self.all_parameters().await?.into_iter();
         let prefix = direction.parameter_prefix();
         let own = all.filter(|it| it.name.starts_with(&prefix));
         Ok(own.map(|it| (it.name, parse(&it.value))).collect())

@@ -10,10 +10,12 @@ mod held;
 mod ledger;
 mod local;
 mod mqtt;
+mod permissions;
 mod progress;
 mod proof;
 mod queues;
 mod record;
+mod retained;
 mod round;
 mod schedule;
 mod settings;
@@ -239,12 +241,27 @@ impl Migration {
         })
     }
 
-    /// A sentence for each kind of MQTT state that stays at the source. `back` has its own rule.
+    /// A sentence for each kind of MQTT state that stays at the origin. `back` has its own rule for
+    /// sessions.
     async fn mqtt_losses(&self, direction: Direction, from: &Queues) -> Result<Vec<String>> {
         Ok(match direction {
-            Direction::In => mqtt::State::of(&self.source, from).await?.losses(from),
-            Direction::Back => Vec::new(),
+            Direction::In => self.mqtt_state(from).await?.losses(from),
+            Direction::Back => mqtt::losses_of_going_back(from),
         })
+    }
+
+    async fn mqtt_state(&self, from: &Queues) -> Result<mqtt::State> {
+        mqtt::State::of(&self.source, from, self.copies_retained().await?).await
+    }
+
+    /// Before the first copy, this cluster's own retained messages may be outdated ones.
+    async fn check_mqtt(&self, from: &Queues) -> Result<Vec<check::Finding>> {
+        let mut own = 0;
+        let state = self.mqtt_state(from).await?;
+        if state.has_copies() && self.local.retained_marks().await?.is_empty() {
+            own = retained::count_in(&self.local.queues().await?);
+        }
+        Ok(state.findings(from, own))
     }
 
     /// The findings about the shovels that `move` would create.
@@ -265,8 +282,12 @@ impl Migration {
         let served = self.local.protocols().await?;
         let facts = check::Facts::of(&self.source, served, self.ignores_delayed).await?;
         let mut findings = check::findings(&facts);
+        findings.extend(self.check_mqtt(&facts.queues).await?);
+        findings.extend(self.check_permissions(&facts.queues).await?);
         findings.extend(self.check_shovels(&facts.queues, limit).await?);
         drop(facts);
+        // The findings come last, because the import has two lines per session.
+        let imported = self.import(false, true).await;
         for finding in &findings {
             let label = if finding.is_obstacle {
                 "obstacle"
@@ -275,7 +296,7 @@ impl Migration {
             };
             self.say(&format!("{label}: {}", finding.text));
         }
-        let code = self.import(false, true).await?;
+        let code = imported?;
         Ok(if findings.iter().any(|it| it.is_obstacle) {
             output::EXIT_NO
         } else {

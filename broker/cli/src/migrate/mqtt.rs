@@ -1,7 +1,7 @@
 //! Finds the MQTT state that a migration cannot keep.
 //!
 //! A session continues from its moved queue, whose bindings and `x-expires` are its subscriptions
-//! and its expiry. The other state is in stores, which AMQP cannot read.
+//! and its expiry. The other state is in stores, of which `retained` copies one.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,16 +10,15 @@ use anyhow::Result;
 use serde_json::Value;
 use warren_broker_model::definitions::mqtt::StoreName;
 
+use super::check::Finding;
 use super::queues::{self, Key, Queues};
-use super::source::{QUEUE_QUERY, Source, percent_encoded};
-use crate::output;
+use super::retained::{self, Pages, store_key, store_path};
+use super::source::{QUEUE_QUERY, Source};
 
 const SESSION_PREFIX: &str = "mqtt-subscription-";
 const RESUMED: &str = "was left behind when its MQTT session resumed in this cluster";
-/// The largest page of the message browser.
-const PAGE_SIZE: usize = 500;
-/// A reconnect moves a record to the end of its store, so a busy store could be read forever.
-const STORE_PAGES_MAX: usize = 4096;
+/// RabbitMQ's names of its listeners for MQTT.
+const LISTENERS: [&str; 3] = ["mqtt", "mqtts", "web-mqtt"];
 /// A list of connections can lack those that are younger than this.
 const STATISTICS_DELAY: Duration = Duration::from_secs(6);
 
@@ -28,9 +27,13 @@ const STATISTICS_DELAY: Duration = Duration::from_secs(6);
 pub(super) struct State {
     /// RabbitMQ reports none of the figures below.
     is_rabbitmq: bool,
+    /// RabbitMQ can have retained messages although it has no session.
+    listens: bool,
     /// Version 0.4.0 does not export the expiries of sessions.
     hides_expiries: bool,
-    retained_messages: u64,
+    /// The retained messages that are copied, and those that are not.
+    copied_retained: u64,
+    lost_retained: u64,
     waiting_wills: usize,
     sessions_with_qos_2: usize,
 }
@@ -46,30 +49,39 @@ pub(super) fn is_for_qos_0(queue: &str) -> bool {
 
 /// Marks the queues for QoS 0 as unmovable whose copy was deleted when their client connected.
 pub(super) fn exclude_resumed(from: &mut Queues, to: &Queues) {
-    let store = output::lossy(&StoreName::Retained.queue());
     for (key, queue) in from.iter_mut().filter(|it| is_for_qos_0(&it.0.1)) {
-        if !to.contains_key(key) && to.contains_key(&(key.0.clone(), store.clone())) {
+        if !to.contains_key(key) && to.contains_key(&store_key(&key.0)) {
             queue.obstacle = queue.obstacle.or(Some(RESUMED));
         }
     }
 }
 
 impl State {
-    pub(super) async fn of(source: &Source, queues: &Queues) -> Result<Self> {
+    pub(super) async fn of(
+        source: &Source,
+        queues: &Queues,
+        copies_retained: bool,
+    ) -> Result<Self> {
         let mut state = Self {
             is_rabbitmq: !source.is_warren().await?,
             ..Self::default()
         };
         if state.is_rabbitmq {
+            state.listens = source.listens_for(&LISTENERS).await;
             return Ok(state);
         }
-        let version = source.overview().await?["product_version"].as_str();
-        state.hides_expiries = version.is_some_and(|it| it.starts_with("0.4."));
+        state.hides_expiries = source.is_version_0_4().await?;
         let mut wills = Vec::new();
         for vhost in source.selected_vhosts().await? {
             let path = store_path(&vhost, StoreName::Retained);
             if let Some(store) = source.find(&format!("{path}?{QUEUE_QUERY}")).await? {
-                state.retained_messages += store["messages"].as_u64().unwrap_or(0);
+                let all = store["messages"].as_u64().unwrap_or(0);
+                let lost = match copies_retained {
+                    true => retained::count_unreadable(source, &vhost).await?,
+                    false => all,
+                };
+                state.copied_retained += all.saturating_sub(lost);
+                state.lost_retained += lost;
                 wills.extend(owners_of_wills(source, &vhost).await?);
             }
         }
@@ -80,6 +92,30 @@ impl State {
             state.sessions_with_qos_2 = count_with_qos_2(&bindings, queues);
         }
         Ok(state)
+    }
+
+    pub(super) fn has_copies(&self) -> bool {
+        self.copied_retained > 0
+    }
+
+    /// `own` is the number of this cluster's retained messages that may hide copied ones.
+    pub(super) fn findings(&self, queues: &Queues, own: u64) -> Vec<Finding> {
+        let copied = self.has_copies().then(|| {
+            format!(
+                "{} retained MQTT messages are copied in their AMQP form, so QoS 2 becomes QoS 1",
+                self.copied_retained
+            )
+        });
+        let hiding = (own > 0).then(|| {
+            format!(
+                "this cluster has {own} retained MQTT messages, and keeps those that its clients \
+                 have published; if they are older than the source's, delete them before `move`"
+            )
+        });
+        let obstacles = self.losses(queues).into_iter().chain(hiding);
+        let all = copied.into_iter().map(|it| (false, it));
+        let all = all.chain(obstacles.map(|it| (true, it)));
+        Vec::from_iter(all.map(|(is_obstacle, text)| Finding { is_obstacle, text }))
     }
 
     /// A sentence for each kind of state that is lost.
@@ -97,8 +133,9 @@ impl State {
                  subscriptions, but its messages are deleted when the client connects",
             ),
             (
-                self.retained_messages,
-                "retained MQTT messages are not moved, so publish them again",
+                self.lost_retained,
+                "retained MQTT messages are not moved, because they are corrupt or exceed 16 MiB, \
+                 or a node of this cluster runs version 0.4.0; publish them again",
             ),
             (
                 self.waiting_wills as u64,
@@ -118,7 +155,7 @@ impl State {
         ];
         let found = counts.into_iter().filter(|it| it.0 > 0);
         let mut losses = Vec::from_iter(found.map(|(count, text)| format!("{count} {text}")));
-        if self.is_rabbitmq && queues.keys().any(|it| is_session(&it.1)) {
+        if self.listens || (self.is_rabbitmq && queues.keys().any(|it| is_session(&it.1))) {
             let text = "RabbitMQ does not report its retained MQTT messages and delayed wills, and \
                         they are not moved; publish the retained messages again";
             losses.push(text.to_owned());
@@ -127,29 +164,22 @@ impl State {
     }
 }
 
-fn store_path(vhost: &str, store: StoreName) -> String {
-    let name = output::lossy(&store.queue());
-    format!("queues/{}/{name}", percent_encoded(vhost))
+pub(super) fn losses_of_going_back(from: &Queues) -> Vec<String> {
+    let count = retained::count_in(from);
+    let text = format!("{count} retained MQTT messages are not moved back, so publish them again");
+    Vec::from_iter((count > 0).then_some(text))
 }
 
 /// The vhost and the client of each will. The client is empty if it has certainly disconnected.
 async fn owners_of_wills(source: &Source, vhost: &str) -> Result<Vec<Key>> {
     let mut owners = Vec::new();
     for store in StoreName::all().filter(|it| *it != StoreName::Retained) {
-        let path = store_path(vhost, store);
-        let mut previous = Value::Null;
-        let mut from = 0;
-        for _ in 0..STORE_PAGES_MAX {
-            let query = format!("from={from}&limit={PAGE_SIZE}&truncate=0");
-            let mut page = source.get(&format!("{path}/messages?{query}")).await?;
-            for item in page["items"].as_array_mut().into_iter().flatten() {
-                let owner = owner_of_will(&previous, item);
+        let (mut pages, mut previous) = (Pages::new(source, vhost, store), Value::Null);
+        while let Some(items) = pages.next().await? {
+            for item in items {
+                let owner = owner_of_will(&previous, &item);
                 owners.extend(owner.map(|it| (vhost.to_owned(), it.to_owned())));
-                previous = item.take();
-            }
-            match page["next"].as_u64() {
-                Some(next) => from = next,
-                None => break,
+                previous = item;
             }
         }
     }
@@ -218,7 +248,9 @@ mod tests {
         };
         assert_eq!(losses(FIRST, |_| {}), 0);
         assert_eq!(losses(SECOND, |_| {}), 1);
-        assert_eq!(losses("q", |it| it.retained_messages = 5), 1);
+        assert_eq!(losses("q", |it| it.copied_retained = 5), 0);
+        assert_eq!(losses("q", |it| it.lost_retained = 5), 1);
+        assert_eq!(losses("q", |it| it.listens = true), 1);
         assert_eq!(losses("q", |it| it.waiting_wills = 5), 1);
         assert_eq!(losses(FIRST, |it| it.sessions_with_qos_2 = 1), 1);
         for (name, expected) in [(FIRST, 1), ("q", 0)] {

@@ -181,6 +181,23 @@ impl Source {
         Ok(self.overview().await?["product_name"] == "Warren")
     }
 
+    pub(super) async fn is_version_0_4(&self) -> Result<bool> {
+        let version = self.overview().await?["product_version"].as_str();
+        Ok(self.is_warren().await? && version.is_some_and(|it| it.starts_with("0.4.")))
+    }
+
+    /// Whether the source listens for any of these protocols. Without statistics, the overview has
+    /// no listeners, but RabbitMQ's health check still works.
+    pub(super) async fn listens_for(&self, protocols: &[&str]) -> bool {
+        for protocol in protocols {
+            let path = format!("health/checks/protocol-listener/{protocol}");
+            if self.get(&path).await.is_ok() {
+                return true;
+            }
+        }
+        false
+    }
+
     pub(super) async fn array(&self, path: &str) -> Result<Vec<Value>> {
         match self.get(path).await? {
             Value::Array(entries) => Ok(entries),

@@ -50,6 +50,9 @@ impl Migration {
         for text in self.mqtt_losses(direction, &from).await? {
             self.say(&format!("warning: {text}"));
         }
+        if direction == Direction::In {
+            self.copy_retained(&to, false).await?;
+        }
         self.create_shovels(
             (direction, moving.ordered),
             (&from, &to),

@@ -360,6 +360,15 @@ impl<'a> StoredMessage<'a> {
         })
     }
 
+    /// For the AMQP form of an MQTT message, whose timestamp is its arrival time if it expires.
+    pub(super) fn arrived_at_its_timestamp(self) -> Self {
+        let seconds = Properties::from_raw(self.parts.properties).timestamp();
+        Self {
+            arrival: seconds.map(|it| it.saturating_mul(1000)),
+            ..self
+        }
+    }
+
     /// Sets [`Buffers::topic`]. Returns whether that is derived from a routing key that no MQTT
     /// client has chosen.
     #[inline]

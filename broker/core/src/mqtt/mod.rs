@@ -10,7 +10,8 @@
 //! | subscribing | `subscribe.rs`, `reconcile.rs`, `subscriptions.rs`, `fence.rs`, `cleanup.rs` |
 //! | subscriptions without a permission | `suspended.rs` |
 //! | delivering | `deliver.rs`, `unmatched.rs`, `retained.rs`, `window.rs`, `acknowledge.rs` |
-//! | conversion to and from AMQP | `keys.rs`, `convert.rs` |
+//! | conversion to and from AMQP | `keys.rs`, `convert.rs`, `migrated.rs` |
+//! | bans, traces and lists for operators | `rules.rs`, `trace.rs`, `inspect.rs` |
 //!
 //! Invariant: in steady state, a message at QoS 0 or 1 causes no allocation in this module, unless
 //! its topic is long or contains a dot, or it has many user properties.
@@ -25,16 +26,20 @@ mod fence;
 mod handler;
 mod imported;
 mod input;
+pub mod inspect;
 mod keys;
 mod login;
+pub mod migrated;
 mod options;
 mod ownership;
 mod publish;
 mod reconcile;
 mod retained;
+mod rules;
 mod subscribe;
 pub(crate) mod subscriptions;
 mod suspended;
+mod trace;
 mod unmatched;
 mod window;
 
@@ -57,6 +62,7 @@ use self::reconcile::Reconciliation;
 use self::retained::RetainedReader;
 use self::subscriptions::SubscriptionTable;
 use self::suspended::Suspended;
+use self::trace::Tap;
 use self::unmatched::Unmatched;
 use self::window::SendWindow;
 use crate::client::{Channel, Client};
@@ -117,6 +123,7 @@ pub struct MqttSession {
     steps: StepLog,
     /// The error for which the server has closed the connection.
     failure: Option<Box<Failure>>,
+    tap: Option<Box<Tap>>,
 }
 
 impl MqttSession {
@@ -154,6 +161,7 @@ impl MqttSession {
             window: SendWindow::default(),
             steps: StepLog::default(),
             failure: None,
+            tap: None,
         }
     }
 

@@ -8,7 +8,7 @@ const DEFINITIONS: &str = "binding definition exchange mqtt-ban mqtt-trace mute 
 const CHANGES: &str = "create change delete";
 
 /// Other kinds, with their verbs.
-const OTHERS: [(&str, &str); 21] = [
+const OTHERS: [(&str, &str); 22] = [
     ("administrator", "create revoke"),
     ("audit", "gap overflow"),
     ("authority", "rotate"),
@@ -21,8 +21,9 @@ const OTHERS: [(&str, &str); 21] = [
     ("link", "restart"),
     ("login", ""),
     ("message", "browse get move publish replay"),
-    ("mqtt-retained", "delete import"),
+    ("mqtt-retained", "browse delete import"),
     ("mqtt-session", "disconnect end"),
+    ("mqtt-trace", "read"),
     (
         "node",
         "add change configure drain join remove replace resume shutdown start stop",

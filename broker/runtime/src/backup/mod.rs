@@ -34,6 +34,7 @@ pub use self::definitions::{definitions_to_restore, links_to_restore};
 pub use self::encryption::Warning;
 pub use self::manifest::Messages;
 use self::messages::Saving;
+pub use self::messages::import_retained;
 pub use self::selection::Selection;
 use crate::broker::Broker;
 use crate::broker::backup_state::BackupState;

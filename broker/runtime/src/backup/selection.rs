@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use warren_broker_core::definitions::DestinationKind;
+use warren_broker_core::definitions::mqtt::{StoreName, client_of};
 use warren_broker_core::interchange::{Contents, Definitions, NAME_BYTES_MAX};
 use warren_broker_core::topology::Topology;
 
@@ -40,8 +41,20 @@ impl Selection {
     /// The name that a queue is restored under, or `None` if it is not selected.
     pub(super) fn target<'a>(&'a self, vhost: &str, queue: &'a str) -> Option<&'a str> {
         let allows = |wanted: &Option<String>, name| wanted.as_deref().is_none_or(|it| it == name);
-        let is_selected = allows(&self.vhost, vhost) && allows(&self.queue, queue);
-        is_selected.then(|| self.to.as_deref().unwrap_or(queue))
+        let has_session = |client| StoreName::of_client(client).queue() == queue.as_bytes();
+        match allows(&self.vhost, vhost) {
+            true if allows(&self.queue, queue) => Some(self.to.as_deref().unwrap_or(queue)),
+            true if self.client().is_some_and(has_session) => Some(queue),
+            _ => None,
+        }
+    }
+
+    /// The MQTT client whose queue is selected. Its session's record and will are then selected
+    /// too, which are in a store. A copy under another name is no session.
+    pub(super) fn client(&self) -> Option<&[u8]> {
+        let queue = self.queue.as_ref()?;
+        let keeps_name = self.to.as_ref().is_none_or(|it| it == queue);
+        client_of(queue.as_bytes()).filter(|_| keeps_name)
     }
 
     /// The selected part of a backup's definitions.

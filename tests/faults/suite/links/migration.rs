@@ -1,5 +1,6 @@
 //! Tests `warren migrate` from another Warren and from RabbitMQ.
 
+mod fleets;
 mod verification;
 
 use std::collections::BTreeSet;
@@ -13,6 +14,8 @@ use crate::admin::{said, verb};
 pub(crate) const TESTS: crate::Tests = crate::Tests {
     gate: crate::tests![migration_keeps_order_and_routing_keys_and_can_be_reversed,],
     long: crate::tests![
+        fleets::migration_in_turns_loses_nothing_when_the_command_and_the_node_are_killed,
+        fleets::retained_messages_reach_connected_subscribers_and_are_not_moved_back,
         verification::migration_counts_survive_a_kill_and_a_restart,
         verification::waiting_command_continues_after_its_node_has_restarted,
         verification::finish_fails_for_missing_and_unverifiable_messages_until_they_are_accepted,

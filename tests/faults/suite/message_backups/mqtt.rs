@@ -5,12 +5,15 @@ use std::net::TcpStream;
 
 use anyhow::{Result, ensure};
 use tokio::runtime::Runtime;
+use warren_protocol::mqtt::{Packet, Publish, QoS, Will};
 
 use super::{back_up, node};
 use crate::admin::done;
 use crate::broker::Node;
 use crate::folder::Folder;
+use crate::http::Api;
 use crate::links::LIMIT;
+use crate::protocols::mqtt::{Client, Login};
 use crate::{Context, system};
 
 const CONNECT_PERSISTENT: &[u8] = b"\x10\x0d\0\x04MQTT\x04\0\0\0\0\x01p";
@@ -93,5 +96,59 @@ pub(crate) fn mqtt_sessions_and_retained_messages_survive_a_kill_and_a_restore(
     clean.request(PUBLISH_RETAINED, &[])?;
     resumed.receive()?;
     drop((resumed, clean));
+    running.stop()
+}
+
+pub(crate) fn restore_of_one_queue_keeps_the_expiry_and_the_will_of_only_its_session(
+    context: &Context,
+    _: &Runtime,
+) -> Result<()> {
+    let backups = Folder::new("mqtt-session-backups")?;
+    let (source, port) = mqtt_node(context, "mqtt-session-source", &backups)?;
+    let running = source.start()?;
+    let connect = |id: &str| {
+        let will = Will {
+            qos: QoS::AtLeastOnce,
+            topic: "wills",
+            payload: id.as_bytes(),
+            ..Will::default()
+        };
+        let login = Login {
+            expiry_seconds: 7777,
+            will: Some(will),
+            ..Login::persistent(id)
+        };
+        let mut device = Client::connect(&format!("127.0.0.1:{port}"), &login)?;
+        device
+            .subscribe("commands", QoS::AtLeastOnce)
+            .map(|()| device)
+    };
+    // With this many sessions, several share a store.
+    let devices = (0..48).map(|it| connect(&format!("d{it}")));
+    let devices = devices.collect::<Result<Vec<_>>>()?;
+    let (name, _) = back_up(&source)?;
+    running.kill()?;
+    drop(devices);
+
+    let (target, port) = mqtt_node(context, "mqtt-session-target", &backups)?;
+    let running = target.start()?;
+    let mut watcher = Client::connect(&format!("127.0.0.1:{port}"), &Login::clean("watcher"))?;
+    watcher.subscribe("wills", QoS::AtMostOnce)?;
+    for id in ["d30", "d30", "d7"] {
+        let queue = format!("--queue=mqtt-subscription-{id}qos1");
+        done(&target, &["backup", "restore", &name, "--vhost=/", &queue])?;
+    }
+    watcher.expect_message("d30")?;
+    watcher.expect_message("d7")?;
+    watcher.send(&Packet::Publish(Publish {
+        topic: "wills",
+        payload: b"end",
+        ..Publish::default()
+    }))?;
+    watcher.expect_message("end")?;
+    let api = Api::of(&target).login("guest", "guest");
+    let found = api.get("/api/mqtt/%2F/clients/d30")?;
+    let is_whole = found["expiry_seconds"] == 7777 && found["subscription_count"] == 1;
+    ensure!(is_whole && found["imported"] == false, "{found}");
     running.stop()
 }

@@ -12,6 +12,7 @@ mod block;
 mod catalog;
 mod conflicts;
 mod expiring_queues;
+mod import;
 mod length_limit;
 mod mqtt;
 mod pack_writer;
@@ -24,6 +25,7 @@ mod streams;
 mod submit;
 mod targets;
 
+pub use import::import_retained;
 pub use restore::RestoreOptions;
 pub(super) use save::Saving;
 pub(super) use shards::Snapshot;

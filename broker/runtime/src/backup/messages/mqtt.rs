@@ -3,9 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use warren_broker_core::definitions::mqtt::{StoreName, WILL_CONTROL_SINCE, client_of};
+use warren_broker_core::definitions::mqtt::{
+    StoreName, WILL_CONTROL_SINCE, client_hash, client_of,
+};
 use warren_broker_core::dispatch::mqtt_restore::{SessionRestorer, marked_as_restored};
 use warren_broker_core::interchange::Definitions;
+use warren_broker_core::message::MessageParts;
+use warren_broker_core::message::native::MqttPart;
+use warren_broker_core::shard::mqtt::SessionRecord;
 use warren_broker_core::topology::{Queue, Topology};
 
 use super::catalog::SavedQueue;
@@ -44,7 +49,9 @@ impl MqttStores {
         let mut faults = Vec::new();
         for (vhost, contents) in &saved.contents {
             let is_missing = |name: &&String| {
-                let store = client_of(name.as_bytes()).map(|it| StoreName::of_client(it).queue());
+                let client = client_of(name.as_bytes());
+                let client = client.filter(|it| selection.client().is_none_or(|only| only == *it));
+                let store = client.map(|it| StoreName::of_client(it).queue());
                 let store = store.and_then(|it| String::from_utf8(it).ok());
                 let found = topology
                     .vhost(vhost)
@@ -115,6 +122,15 @@ impl MqttStores {
     }
 }
 
+/// Whether a message of a session store is this client's record, or was published by this client.
+pub(super) fn belongs_to(client_id: &[u8], message: &[u8]) -> bool {
+    if let Some(record) = SessionRecord::decode(message) {
+        return record.client_id == client_id;
+    }
+    let part = MessageParts::decode(message).and_then(|it| MqttPart::decode(it.native));
+    part.is_some_and(|it| it.publisher == client_hash(client_id))
+}
+
 #[cfg(test)]
 mod tests {
     use warren_broker_core::interchange::parse;
@@ -135,5 +151,6 @@ mod tests {
         let all = faults("", "").concat();
         assert!(all.contains("1 MQTT sessions in vhost 'a'"), "{all}");
         assert!(faults("a", "orders").is_empty() && faults("b", "").is_empty());
+        assert_eq!(faults("a", "mqtt-subscription-pumpqos1").len(), 1);
     }
 }

@@ -13,18 +13,18 @@ use std::sync::Arc;
 
 use metrics::{counter, describe_counter};
 use serde::{Deserialize, Serialize};
-use warren_broker_core::definitions::mqtt::StoreName;
+use warren_broker_core::definitions::mqtt::{StoreName, session_queue};
 use warren_broker_core::interchange::{Definitions, parse};
 use warren_broker_core::message;
 use warren_broker_core::operations::{Actor, Operation};
 use warren_broker_core::shard::backup::{MessageState, Restore, SavedMessage};
-use warren_broker_core::topology::Queue;
+use warren_broker_core::topology::{Queue, Topology};
 use warren_cluster_core::ids::Time;
 
 use super::catalog::{Catalog, SavedQueue, SavedRun};
 use super::conflicts::Conflicts;
 use super::expiring_queues::ExpiringQueues;
-use super::mqtt::MqttStores;
+use super::mqtt::{self, MqttStores};
 use super::source::{QueueRun, Source, Window, Windows};
 use super::submit::Submitter;
 use super::targets::{self, Target, Targets};
@@ -112,7 +112,11 @@ impl Source {
             mqtt: MqttStores::new(self.is_own_backup()),
         };
         let steps = restorer.plan().await?;
-        if steps.is_empty() && !options.selection.is_all() {
+        // The store of a session is also selected by a mistyped name.
+        if steps.iter().all(|it| it.0 == Kind::Sessions)
+            && (options.selection.client().is_some() || steps.is_empty())
+            && !options.selection.is_all()
+        {
             self.check_selection(&options.selection).await?;
         }
         if steps.iter().any(|it| it.0 == Kind::Sessions) {
@@ -174,7 +178,9 @@ impl<'a> Restorer<'a> {
                     .is_some()
                 {
                     steps.insert((Kind::of(saved), file));
-                    (queues, messages) = (queues + 1, messages + saved.messages());
+                    if self.only_client(saved).is_none() {
+                        (queues, messages) = (queues + 1, messages + saved.messages());
+                    }
                 }
             }
             tracker.count(|it| (it.queues, it.total) = (it.queues + queues, it.total + messages));
@@ -185,6 +191,13 @@ impl<'a> Restorer<'a> {
         }
         source.report_manifest(listed, tracker);
         Ok(steps)
+    }
+
+    /// The client whose messages are the only ones to restore of this saved queue. They are not
+    /// counted, because the catalog does not tell their number.
+    fn only_client(&self, saved: &SavedQueue) -> Option<&'a [u8]> {
+        let client = self.options.selection.client();
+        client.filter(|_| Kind::of(saved) == Kind::Sessions)
     }
 
     /// Reports the MQTT sessions that would lack their subscriptions, before the first write.
@@ -364,7 +377,14 @@ impl<'a> Restorer<'a> {
                 let may_be_missing =
                     self.options.dry_run && (self.options.assumes_definitions || is_store);
                 match Target::find(&topology, (&self.source.name, saved), name, may_be_missing) {
-                    Ok(target) => drop(targets.insert(at, target)),
+                    Ok(mut target) => {
+                        if let Some(name) = self.only_client(saved).map(session_queue) {
+                            let vhost = topology.vhost(&saved.vhost);
+                            let queue = vhost.and_then(|it| it.queue(&name));
+                            target.select_session(queue.map(|it| it.id()));
+                        }
+                        targets.insert(at, target);
+                    }
                     Err(cause) => self.give_up(saved, &cause),
                 }
             }
@@ -430,16 +450,12 @@ impl<'a> Restorer<'a> {
         let queue = target.queue.as_ref().filter(|_| !self.options.dry_run);
         let destination = queue.map(|it| it.destination());
         let topology = self.broker.topology();
-        if topology.cluster_version() < message::NATIVE_SINCE
-            && messages.iter().any(|it| message::has_native(&it.message))
-        {
-            return Err(Error::Cluster(format!(
-                "{} has messages of a protocol that older nodes cannot store; upgrade all nodes, \
-                 and then repeat the restore",
-                of.title()
-            )));
-        }
+        check_protocols(&topology, of, messages)?;
+        let client = self.only_client(of);
         for saved in messages {
+            if client.is_some_and(|it| !mqtt::belongs_to(it, &saved.message)) {
+                continue;
+            }
             let death = saved
                 .state
                 .death
@@ -476,12 +492,30 @@ impl<'a> Restorer<'a> {
                 self.submitter.push(destination.shard, &restore).await?;
             }
         }
-        counter!(RESTORED).increment(if destination.is_some() { run.count } else { 0 });
+        let count = if client.is_some() { 0 } else { run.count };
+        counter!(RESTORED).increment(if destination.is_some() { count } else { 0 });
         self.tracker.count(|it| {
-            it.done += run.count;
+            it.done += count;
             it.expired += expired;
             it.discarded += discarded;
         });
         Ok(())
     }
+}
+
+fn check_protocols(
+    topology: &Topology,
+    of: &SavedQueue,
+    messages: &[SavedMessage],
+) -> Result<(), Error> {
+    if topology.cluster_version() < message::NATIVE_SINCE
+        && messages.iter().any(|it| message::has_native(&it.message))
+    {
+        return Err(Error::Cluster(format!(
+            "{} has messages of a protocol that older nodes cannot store; upgrade all nodes, and \
+             then repeat the restore",
+            of.title()
+        )));
+    }
+    Ok(())
 }

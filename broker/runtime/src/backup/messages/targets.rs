@@ -7,6 +7,7 @@ use std::time::Duration;
 use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
 use warren_broker_core::definitions::{HOLDING_QUEUE, QueueKind};
+use warren_broker_core::ids::QueueId;
 use warren_broker_core::shard::backup::{Query, QueueContents, RESTORE_CHECKS_SINCE, Response};
 use warren_broker_core::shard::effect::Reply;
 use warren_broker_core::topology::{Queue, Topology};
@@ -80,10 +81,9 @@ impl Target {
                 return Err(format!("there is no durable queue '{name}'; {advice}"));
             }
         };
-        let digest = Sha256::digest(format!("{backup}/{}", saved.id));
         Ok(Self {
             queue: queue.cloned(),
-            source: u64::from_be_bytes(std::array::from_fn(|at| digest[at])),
+            source: source_of(&format!("{backup}/{}", saved.id)),
             latest: 0,
             is_written: false,
             is_stopped: false,
@@ -94,6 +94,30 @@ impl Target {
                 .and_then(|it| it.expires),
         })
     }
+
+    /// An MQTT store, which has neither a length limit nor an expiry.
+    pub(super) fn of_store(store: Arc<Queue>, source: u64) -> Self {
+        Self {
+            queue: Some(store),
+            source,
+            latest: 0,
+            is_written: false,
+            is_stopped: false,
+            limited: None,
+            expires_ms: None,
+        }
+    }
+
+    /// Restricts a session store to the session of this queue. The store ignores the messages of a
+    /// source that it has had before, so each such queue needs a source of its own.
+    pub(super) fn select_session(&mut self, queue: Option<QueueId>) {
+        self.source = source_of(&format!("{}/{}", self.source, queue.unwrap_or_default().0));
+    }
+}
+
+fn source_of(name: &str) -> u64 {
+    let digest = Sha256::digest(name);
+    u64::from_be_bytes(std::array::from_fn(|at| digest[at]))
 }
 
 /// Groups the existing targets into the parts that one query covers.
