@@ -356,9 +356,16 @@ impl<'a> Cluster<'a> {
     }
 
     /// `path` is relative to `/api/`.
+    pub(super) fn get(&self, path: &str) -> Result<Value> {
+        self.api()?.get(&format!("/api/{path}"))
+    }
+
     pub(super) fn list(&self, path: &str) -> Result<Vec<Value>> {
-        let list = self.api()?.get(&format!("/api/{path}"))?;
-        Ok(serde_json::from_value(list)?)
+        Ok(serde_json::from_value(self.get(path)?)?)
+    }
+
+    pub(super) fn has_mqtt(&self) -> Result<bool> {
+        has_protocols(self.context)
     }
 
     pub(super) fn apply(&self, step: &Step) -> Result<()> {

@@ -4,6 +4,7 @@
 //! A flow is only a description, so a plan can be created and printed without a broker.
 
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -13,6 +14,7 @@ use super::accounts::Discard;
 use super::amqp;
 use super::bounds::{PREFETCH, Path};
 use super::clients::{Connect, Consumer, Endpoint, Publisher, Verdict};
+use super::devices::Session;
 use crate::seed::Seed;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -108,6 +110,8 @@ pub(super) struct Flow {
     pub(super) entry: Site,
     pub(super) publisher: Connect<dyn Publisher>,
     pub(super) outlets: Vec<Outlet>,
+    /// The persistent MQTT sessions that read its first outlet.
+    pub(super) sessions: Vec<Arc<Session>>,
     /// Whether the publisher's own queue can be full.
     pub(super) may_refuse: bool,
     /// Whether the manual promises that the flow survives `warren migrate`.
@@ -144,6 +148,7 @@ impl<'a> Builder<'a> {
             entry: Site::Home,
             publisher: Box::new(|_| anyhow::bail!("the feature has defined no publisher")),
             outlets: Vec::new(),
+            sessions: Vec::new(),
             may_refuse: false,
             can_migrate: true,
             can_restore: true,

@@ -4,7 +4,8 @@
 //! `plan.rs` derives flows (`features.rs`) and operations from the seed. `run.rs` executes the
 //! plan, with the clients of `load.rs` and the nodes of `cluster.rs`. `accounts.rs` and `bounds.rs`
 //! decide the result. `tests/faults/README.md` explains how to replay a seed and how to add a
-//! feature. `partial/` applies partial faults instead of operations.
+//! feature. `devices.rs` has the operations on MQTT sessions. `partial/` applies partial faults
+//! instead of operations.
 
 mod accounts;
 mod amqp;
@@ -12,6 +13,7 @@ mod amqp10;
 mod bounds;
 mod clients;
 mod cluster;
+mod devices;
 mod features;
 mod flow;
 mod load;
@@ -92,6 +94,7 @@ fn run_seed<const NUMBER: u64>(context: &Context, _: &Runtime) -> Result<()> {
     let mut plan = Plan::new(seed, &Uris { home, remote });
     if !cluster::has_protocols(context)? {
         plan.flows.truncate(plan::AMQP_FLOWS);
+        plan.operations.retain(|it| !it.is_for_devices());
     }
     let description = plan.to_string();
 

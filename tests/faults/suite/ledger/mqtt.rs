@@ -3,6 +3,7 @@
 //! Invariant: a flow subscribes only during the setup, so a lost subscription loses messages.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
 use anyhow::{Result, bail, ensure};
@@ -13,6 +14,7 @@ use warren_protocol::mqtt::{Ack, Kind, Packet, Publish};
 use super::amqp::Publishing;
 use super::bounds::PREFETCH;
 use super::clients::{Connect, Consumer, Endpoint, Publisher, Verdict};
+use super::devices::{Session, USER};
 use super::features::Feature;
 use super::flow::Site::Home;
 use super::flow::{Builder, Reader};
@@ -49,8 +51,8 @@ fn mqtt_exactly_once(it: &mut Builder<'_>) {
     define_publisher(it, ExactlyOnce);
     let reader = define_session(it, "reader", &topic, ExactlyOnce, PREFETCH);
     it.outlet(Home, &topic, reader).path.is_exactly_once = true;
-    // A backup has no packet identifiers.
-    it.flow.can_restore = false;
+    // Neither a backup nor a migration has packet identifiers.
+    (it.flow.can_restore, it.flow.can_migrate) = (false, false);
 }
 
 fn mqtt_shared_subscription(it: &mut Builder<'_>) {
@@ -150,22 +152,40 @@ fn define_session(
     qos: QoS,
     receive_maximum: u16,
 ) -> Reader {
-    // A migration moves no sessions.
-    it.flow.can_migrate = false;
+    let user = json!({ "password": "guest", "tags": "" });
+    it.request(Home, "PUT", format!("users/{USER}"), user);
+    let all = json!({ "configure": ".*", "write": ".*", "read": ".*" });
+    it.request(Home, "PUT", format!("permissions/%2F/{USER}"), all);
     let (client_id, filter) = (it.name(suffix), filter.to_owned());
     it.run_client(Home, move |endpoint| {
-        let mut client =
-            Client::connect(endpoint.address("mqtt")?, &Login::persistent(&client_id))?;
+        let login = Login {
+            user: USER,
+            ..Login::persistent(&client_id)
+        };
+        let mut client = Client::connect(endpoint.address("mqtt")?, &login)?;
         client.subscribe(&filter, qos)?;
         client.disconnect()
     });
-    let (client_id, unreleased) = (it.name(suffix), PacketIds::default());
+    let session = Arc::new(Session {
+        client_id: it.name(suffix),
+        ..Session::default()
+    });
+    it.flow.sessions.push(Arc::clone(&session));
+    let unreleased = PacketIds::default();
     Reader::new(Box::new(move |endpoint| {
+        let client_id = &session.client_id;
         let login = Login {
+            user: USER,
             receive_maximum,
-            ..Login::persistent(&client_id)
+            ..Login::persistent(client_id)
         };
-        let client = Client::connect(endpoint.address("mqtt")?, &login)?;
+        let client = Client::connect(endpoint.address("mqtt")?, &login);
+        let count = match client {
+            Ok(_) => &session.accepted,
+            Err(_) => &session.refused,
+        };
+        count.fetch_add(1, Ordering::Relaxed);
+        let client = client?;
         ensure!(client.is_resumed, "the session {client_id} is lost");
         Ok(Box::new(MqttConsumer {
             client,
@@ -209,6 +229,11 @@ impl Consumer for MqttConsumer {
         while let Some(event) = self.client.poll()? {
             match event {
                 Event::Message(message) if self.qos == AtMostOnce => return Ok(Some(message.body)),
+                // A migration sends each retained value in addition to its queued message.
+                Event::Message(message) if message.qos == AtLeastOnce && message.retain => {
+                    self.client
+                        .send(&Packet::PubAck(Ack::success(message.id)))?;
+                }
                 Event::Message(message) if message.qos == AtLeastOnce => {
                     self.ack = Some(Packet::PubAck(Ack::success(message.id)));
                     return Ok(Some(message.body));

@@ -6,6 +6,7 @@ use serde_json::Value;
 use super::accounts::Published;
 use super::bounds::Disruption;
 use super::cluster::Cluster;
+use super::devices;
 use super::flow::Site;
 use super::load::{Load, Selection, consumers, publishers};
 use super::plan::Operation;
@@ -70,16 +71,22 @@ impl Run<'_> {
                 self.apply(|flow| &flow.changes)?;
                 Ok(Disruption::graceful(2))
             }
-            Operation::RestartRemote { is_crash } => {
-                self.remote.stop([0], is_crash)?;
-                self.remote.start([0])?;
-                Ok(if is_crash {
-                    Disruption::crashes(1)
-                } else {
-                    Disruption::graceful(1)
-                })
+            Operation::RestartRemote { is_crash } => self.restart_remote(is_crash),
+            Operation::MistypePermission { is_for_topics } => {
+                self.mistype_permission(is_for_topics)
             }
+            Operation::DisconnectDevices => self.disconnect_devices(),
+            Operation::BanDevices => self.ban_devices(),
         }
+    }
+
+    fn restart_remote(&mut self, is_crash: bool) -> Result<Disruption> {
+        self.remote.stop([0], is_crash)?;
+        self.remote.start([0])?;
+        Ok(match is_crash {
+            true => Disruption::crashes(1),
+            false => Disruption::graceful(1),
+        })
     }
 
     fn kill(&mut self, node: usize, awaits_failover: bool) -> Result<Disruption> {
@@ -123,6 +130,9 @@ impl Run<'_> {
     }
 
     fn restore(&mut self, nodes: usize) -> Result<Disruption> {
+        let has_mqtt = self.home.has_mqtt()?;
+        let online = has_mqtt.then(|| devices::before_backup(&self.home));
+        let online = online.transpose()?;
         let saved = self.load.marks(|it| it.batch.start);
         let backup = self.home.run("backup create --messages")?;
         self.load.await_progress()?;
@@ -144,7 +154,11 @@ impl Run<'_> {
             self.home
                 .run(&format!("parameter set cluster_name \"{CLUSTER_NAME}\""))?;
         }
-        self.home.run(&restore)?;
+        let restore = || self.home.run(&restore).map(drop);
+        match online {
+            Some(_) => devices::around_restore(&self.home, restore)?,
+            None => restore()?,
+        }
         self.load.home = self.home.endpoints.clone();
         self.load.start(consumers);
         self.load.start(publishers);
@@ -185,6 +199,10 @@ impl Run<'_> {
             .run(&format!("migrate definitions --with-links {from}"))?;
         delete_links(old)?;
         switch(&mut self.load, consumers)?;
+        let has_mqtt = old.has_mqtt()?;
+        if has_mqtt {
+            devices::before_move(old, &self.home)?;
+        }
         // The publishers keep refilling the source, so `move` may end with its timeout.
         let command = format!("migrate move --streams --timeout 1 {from}");
         self.home.run_at(0, &command, &[0, 3])?;
@@ -194,10 +212,14 @@ impl Run<'_> {
         }
         self.load.await_progress()?;
         switch(&mut self.load, publishers)?;
-        // Retained messages and QoS 2 state stay behind.
-        let command =
-            format!("migrate finish --quiet-period 2 --timeout 120 --accept-mqtt-losses {from}");
+        if has_mqtt {
+            devices::before_finish(old)?;
+        }
+        let command = format!("migrate finish --quiet-period 2 --timeout 120 {from}");
         self.home.run(&command)?;
+        if has_mqtt {
+            devices::after_finish(&self.home)?;
+        }
 
         let is_calm = terms == (old.metrics()?.terms, self.home.metrics()?.terms);
         old.stop(0..old.size(), true)?;

@@ -57,7 +57,29 @@ pub(super) enum Operation {
     RestartRemote {
         is_crash: bool,
     },
+    /// Denies the MQTT sessions their subscriptions for a while.
+    MistypePermission {
+        is_for_topics: bool,
+    },
+    /// An operator closes the connections of the MQTT sessions.
+    DisconnectDevices,
+    BanDevices,
 }
+
+/// A seed has one of these in addition. They do not change the draws of the other operations.
+const DEVICE_OPERATIONS: [Option<Operation>; 6] = [
+    None,
+    None,
+    Some(Operation::MistypePermission {
+        is_for_topics: true,
+    }),
+    Some(Operation::MistypePermission {
+        is_for_topics: false,
+    }),
+    Some(Operation::DisconnectDevices),
+    Some(Operation::BanDevices),
+];
+pub(super) const DEVICE_OPERATION_KINDS: usize = 3;
 
 /// Returns `None` if a cluster of this size does not allow the operation.
 type Draw = fn(&mut Seed, usize) -> Option<Operation>;
@@ -119,8 +141,18 @@ impl Operation {
         match self {
             Self::Restore { .. } => flow.can_restore,
             Self::Migrate { .. } => flow.can_migrate,
+            _ if self.is_for_devices() => {
+                !flow.sessions.is_empty() || mqtt::FEATURES.iter().all(|it| it.0 != flow.name)
+            }
             _ => true,
         }
+    }
+
+    pub(super) fn is_for_devices(self) -> bool {
+        matches!(
+            self,
+            Self::MistypePermission { .. } | Self::DisconnectDevices | Self::BanDevices
+        )
     }
 }
 
@@ -132,11 +164,18 @@ pub(super) struct Plan {
 
 impl Plan {
     pub(super) fn new(seed: u64, uris: &Uris) -> Self {
-        let mut seed = Seed::new(seed);
+        let (mut seed, mut other) = (Seed::new(seed), Seed::new(!seed));
         let nodes = seed.choose(&[1, 3, 3]);
-        let operations = draw_operations(&mut seed, nodes);
+        let mut operations = draw_operations(&mut seed, nodes);
+        let for_devices = other.choose(&DEVICE_OPERATIONS);
+        if let Some(operation) = for_devices {
+            operations.insert(other.below(OPERATIONS_PER_SEED + 1), operation);
+        }
         let suits = |flow: &Flow| operations.iter().all(|it| it.suits(flow));
-        let flows = draw_flows(&mut seed, uris, &FEATURE_GROUPS, suits);
+        let mut flows = draw_flows(&mut seed, uris, &FEATURE_GROUPS, suits);
+        for flow in flows.iter_mut().filter(|it| !it.sessions.is_empty()) {
+            flow.outlets[0].path.is_consumed |= for_devices.is_some();
+        }
         Self {
             nodes,
             operations,

@@ -149,6 +149,7 @@ pub(super) fn ledger_plans_are_repeatable_and_cover_all_features_and_operations(
     }
     let defined: usize = FEATURE_GROUPS.iter().map(|it| it.0.len()).sum();
     ensure!(features.len() == defined, "only {features:?}");
-    ensure!(operations.len() == OPERATIONS.len(), "only {operations:?}");
+    let kinds = OPERATIONS.len() + super::plan::DEVICE_OPERATION_KINDS;
+    ensure!(operations.len() == kinds, "only {operations:?}");
     Ok(())
 }
