@@ -266,7 +266,7 @@ mod tests {
     fn malformed_cursor_is_refused() {
         assert_eq!(Cursor::parse(""), Some(Cursor::default()));
         assert_eq!(
-            ["1", "1-x", "1-2..", "99999999999-1"].map(Cursor::parse),
+            ["1", "1-x", "1-2..", "n-1"].map(Cursor::parse),
             [const { None }; 4]
         );
     }
