@@ -39,7 +39,10 @@ test("a user is added, edited, given permissions and deleted", async ({ ui, brok
   expect(await broker.names("users")).toEqual(["guest"]);
 });
 
-test("each role grants only its own permission, and keeps the others", async ({ ui, broker }) => {
+test("each role grants only its own permission, and keeps the others @long", async ({
+  ui,
+  broker,
+}) => {
   await broker.api("PUT", "users/ada", { password: "ada", tags: "impersonator" });
   await ui.openAs("guest", "users/ada");
   for (const [fields, write, read] of [
@@ -80,7 +83,7 @@ test("a protected vhost is deleted only after lifting the protection and confirm
   expect(await broker.names("vhosts")).toEqual(["/"]);
 });
 
-test("limits are set, edited and removed", async ({ ui, broker }) => {
+test("limits are set, edited and removed @long", async ({ ui, broker }) => {
   await broker.addUser("ada", "");
   await ui.openAs("guest", "limits");
   await ui.click("Set vhost limit");
@@ -97,7 +100,7 @@ test("limits are set, edited and removed", async ({ ui, broker }) => {
   expect(await broker.api("GET", "user-limits")).toEqual([]);
 });
 
-test("a disconnected client receives the reason", async ({ ui, broker }) => {
+test("a disconnected client receives the reason @long", async ({ ui, broker }) => {
   const { connection } = await broker.connect("billing");
   const closed = once(connection, "close");
   await ui.openAs("guest", "connections");
@@ -134,7 +137,11 @@ test("an export is imported only after its diff is confirmed", async ({
   expect(await broker.names("queues")).toEqual(["jobs"]);
 });
 
-test("a restore deletes only the objects that its diff has shown", async ({ ui, broker, amqp }) => {
+test("a restore deletes only the objects that its diff has shown @long", async ({
+  ui,
+  broker,
+  amqp,
+}) => {
   await expect.poll(async () => (await broker.api("GET", "backups")).items).toHaveLength(1);
   await amqp.assertQueue("kept");
   await ui.openAs("guest", "backups");
@@ -155,7 +162,11 @@ test("a restore deletes only the objects that its diff has shown", async ({ ui, 
   expect(await broker.names("queues")).toEqual(["kept"]);
 });
 
-test("messages are backed up, counted in a dry run and restored", async ({ ui, broker, amqp }) => {
+test("messages are backed up, counted in a dry run and restored @long", async ({
+  ui,
+  broker,
+  amqp,
+}) => {
   await amqp.assertQueue("orders");
   amqp.sendToQueue("orders", Buffer.from("order"));
   await expect.poll(async () => (await amqp.checkQueue("orders")).messageCount).toBe(1);
@@ -205,7 +216,7 @@ test("messages are backed up, counted in a dry run and restored", async ({ ui, b
   expect((await amqp.checkQueue("orders")).messageCount).toBe(2);
 });
 
-test("the audit log filters records and shows their details", async ({ ui, broker }) => {
+test("the audit log filters records and shows their details @long", async ({ ui, broker }) => {
   await broker.addUser("ada", "", "^ada");
   await ui.openAs("guest", "audit");
   await ui.fill({ Action: "permission", Object: "ada", From: "2020-01-01T00:00" }, ui.main);

@@ -68,7 +68,7 @@ test("a chart keeps its past when a node is killed and restarted @long", async (
   expect(await samples(restarted)).toEqual(expect.arrayContaining(recorded));
 });
 
-test("charts share their range and pointer, and mark a policy change", async ({
+test("charts share their range and pointer, and mark a policy change @long", async ({
   ui,
   broker,
   amqp,

@@ -19,7 +19,7 @@ test("with one of three nodes killed, the console reports it and keeps working",
   await third?.kill();
   await expect(tile(page, 3)).toContainText("unreachable");
   await expect(tile(page, 3)).toBeInViewport({ ratio: 1 });
-  await ui.expectAccessible();
+  if (ui.isLongRun) await ui.expectAccessible();
   await ui.click("Drain", tile(page, 2));
   await expect(ui.dialog).toContainText("would have no majority");
   await ui.open("");
@@ -92,7 +92,10 @@ test("nodes are added, drained, resumed and removed @long", async ({
   await expect(ui.stat("Reachable nodes")).toHaveText("3 of 3", { timeout: 200_000 });
 });
 
-test("the cluster is renamed and rebalanced, and statistics are reset", async ({ ui, broker }) => {
+test("the cluster is renamed and rebalanced, and statistics are reset @long", async ({
+  ui,
+  broker,
+}) => {
   await ui.openAs("guest", "nodes");
   await ui.click("Rename");
   await ui.submit({ Name: "production" });

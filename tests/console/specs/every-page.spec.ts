@@ -15,19 +15,23 @@ test("markup in every field stays text on every page", async ({ ui, broker, page
   }
   await page.keyboard.press("Control+k");
   await page.keyboard.insertText(MARKUP);
-  await ui.dialog.getByRole("option", { name: /queue$/ }).click();
+  await ui.dialog
+    .getByRole("option", { name: /queue$/ })
+    .first()
+    .click();
   await expect(ui.title).toHaveText(MARKUP);
   await ui.click("Delete");
   await expect(ui.dialog).toContainText(MARKUP);
   await expect(page.locator(".planted")).toHaveCount(0);
   await ui.submit();
-  expect(await broker.names("queues")).toEqual(["dead"]);
+  expect(await broker.names("queues")).toEqual(["dead", `mqtt-subscription-${MARKUP}qos1`]);
 });
 
 for (const tag of ["management", "monitoring"]) {
-  test(`every page works or names the missing permission for a ${tag} user`, {
-    tag: tag === "monitoring" ? "@long" : [],
-  }, async ({ ui, broker }) => {
+  test(`every page works or names the missing permission for a ${tag} user @long`, async ({
+    ui,
+    broker,
+  }) => {
     const views = await populate(broker, "orders");
     await broker.addUser("ada", tag);
     await ui.openAs("ada", "");

@@ -66,7 +66,10 @@ test("messages are taken, discarded and moved", async ({ ui, amqp }) => {
   expect(await depth(amqp, "jobs")).toBe(0);
 });
 
-test("a dead letter group's actions fit on a phone and name the group", async ({ ui, amqp }) => {
+test("a dead letter group's actions fit on a phone and name the group @long", async ({
+  ui,
+  amqp,
+}) => {
   await deadLetter(amqp, "jobs", "rejected", ["first"]);
   await ui.page.setViewportSize({ width: 390, height: 850 });
   await ui.openAs("guest", "queues/%2F/dead?tab=dead-letters");
@@ -127,7 +130,7 @@ test("an interrupted replay loses no message and can be continued @long", async 
   expect(await drain(amqp, "jobs")).toEqual(bodies);
 });
 
-test("a delayed message is published and cancelled", async ({ ui, amqp }) => {
+test("a delayed message is published and cancelled @long", async ({ ui, amqp }) => {
   await ui.openAs("guest", "exchanges");
   await ui.click("Add exchange");
   await ui.submit({ Name: "later", Type: { option: "x-delayed-message" } });

@@ -24,6 +24,8 @@ test("a policy shows its loss before it is saved, and the queue shows it afterwa
   await ui.click("Change the policy");
   await ui.attempt({ "Value of max-length": "1000" });
   await expect(ui.dialog).toContainText("permanently deletes 200 messages");
+  await page.setViewportSize({ width: 1440, height: 360 });
+  await expect(ui.dialog.getByRole("checkbox")).toBeInViewport({ ratio: 1 });
   await ui.click("Save");
   await expect(ui.dialog.locator("input:invalid")).toBeFocused();
   expect(await broker.names("policies")).toEqual([]);
@@ -56,7 +58,7 @@ test("a policy is not saved if its queue has outgrown the preview", async ({
   expect(await broker.names("policies")).toEqual([]);
 });
 
-test("deleting a policy shows the loss that the next policy causes", async ({
+test("deleting a policy shows the loss that the next policy causes @long", async ({
   ui,
   broker,
   amqp,

@@ -17,7 +17,7 @@ test("a problem is shown on every page, and can be muted and unmuted", async ({
   await ui.open("");
   const problem = ui.main.getByRole("listitem").filter({ hasText: "no consumers" });
   await expect(problem).toContainText("Next step");
-  await ui.expectAccessible();
+  if (ui.isLongRun) await ui.expectAccessible();
   await ui.follow("Open queue", problem);
   await expect(ui.title).toHaveText("forgotten");
   await ui.open("queues");
@@ -45,6 +45,24 @@ test("a problem is shown on every page, and can be muted and unmuted", async ({
   await page.reload();
   await expect(ui.main).toContainText("No unmuted problems found");
   await expect(ui.button("Unmute")).toHaveCount(0);
+});
+
+test("a mute covers the queues that match its pattern, and long names leave the state in view @long", async ({
+  ui,
+  amqp,
+}) => {
+  const device = `mqtt-subscription-${"sensor-".repeat(9)}qos1`;
+  const features = { autoDelete: true, maxLength: 9, maxPriority: 3 };
+  await amqp.assertQueue(device, features);
+  amqp.sendToQueue(device, Buffer.from("waiting"));
+  await fill(amqp, "jobs", ["waiting"]);
+  await ui.openAs("guest", "queues");
+  await expect(ui.row(device).locator(".queue-state:visible")).toBeInViewport({ ratio: 1 });
+  await ui.open("problems");
+  await ui.click("Mute", ui.main.getByRole("listitem").filter({ hasText: device }));
+  await ui.submit({ "Apply to": { option: "pattern" } });
+  await expect(ui.row("pattern")).toContainText("mqtt-subscription-*");
+  await expect(ui.card("Muted problems").getByRole("listitem")).toHaveText([/sensor/]);
 });
 
 test("the Queues page shows reduced redundancy and unavailable queues @long", async ({
@@ -81,7 +99,11 @@ test("the Queues page shows reduced redundancy and unavailable queues @long", as
   await expect(ui.stat("Messages")).toHaveText("–");
 });
 
-test("every full disk is listed and links to the largest queues", async ({ ui, page, amqp }) => {
+test("every full disk is listed and links to the largest queues @long", async ({
+  ui,
+  page,
+  amqp,
+}) => {
   await fill(amqp, "many", numbered(3));
   await fill(amqp, "voluminous", ["x".repeat(1000)]);
   const items = numbered(6).map((name) => ({
@@ -103,7 +125,10 @@ test("every full disk is listed and links to the largest queues", async ({ ui, p
   await expect(ui.row("classic")).toHaveText([/voluminous/, /many/]);
 });
 
-test("a queue shows its problem even if the list of problems omits it", async ({ ui, amqp }) => {
+test("a queue shows its problem even if the list of problems omits it @long", async ({
+  ui,
+  amqp,
+}) => {
   for (const name of numbered(25)) await fill(amqp, name, ["waiting"]);
   await ui.openAs("guest", "queues");
   await expect(ui.row("no consumers")).toHaveCount(25);

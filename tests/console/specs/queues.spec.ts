@@ -57,7 +57,7 @@ test("the list pages, sorts and filters, and its URL restores the view", async (
   await expect(ui.main).toContainText("No matches");
 });
 
-test("live updates keep the selection and form input", async ({ ui, broker, amqp }) => {
+test("live updates keep the selection and form input @long", async ({ ui, broker, amqp }) => {
   for (const name of ["job-b", "job-c", "job-d"]) await amqp.assertQueue(name);
   await ui.openAs("guest", "queues");
   await ui.fill({ "Select job-b": true, "Select job-d": true }, ui.main);

@@ -54,7 +54,7 @@ test("the routing tester follows keys, headers and alternate exchanges without p
   expect(await depth(amqp, "europe")).toBe(0);
 });
 
-test("a queue shows which policy its effective setting comes from", async ({
+test("a queue shows which policy its effective setting comes from @long", async ({
   ui,
   broker,
   amqp,
@@ -89,7 +89,7 @@ test("a queue shows which policy its effective setting comes from", async ({
   expect(await broker.names("policies")).toEqual([]);
 });
 
-test("a shovel is added, moves a message, and is deleted", async ({ ui, broker, amqp }) => {
+test("a shovel is added, moves a message, and is deleted @long", async ({ ui, broker, amqp }) => {
   await amqp.assertQueue("from");
   amqp.sendToQueue("from", Buffer.from("hello"));
   await ui.openAs("guest", "links?tab=shovels");
@@ -123,7 +123,10 @@ test("a shovel is added, moves a message, and is deleted", async ({ ui, broker, 
   expect(await broker.names("shovels")).toEqual([]);
 });
 
-test("a failed shovel with long names keeps its Restart button in view", async ({ ui, broker }) => {
+test("a failed shovel with long names keeps its Restart button in view @long", async ({
+  ui,
+  broker,
+}) => {
   const name = "a-name-that-is-long-enough-to-fill-its-column";
   await broker.api("PUT", `parameters/shovel/%2F/${name}`, {
     value: {

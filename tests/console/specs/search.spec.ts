@@ -55,7 +55,10 @@ test("a stream shows its newest messages and follows new ones", async ({ ui, amq
   await expect(ui.row("body-")).toHaveText([/body-new/]);
 });
 
-test("a source queue links to its dead letters, whose history is a table", async ({ ui, amqp }) => {
+test("a source queue links to its dead letters, whose history is a table @long", async ({
+  ui,
+  amqp,
+}) => {
   await deadLetter(amqp, "jobs", "rejected", ["first"]);
   await ui.openAs("guest", "queues/%2F/jobs?tab=dead-letters");
   await ui.follow("dead");
@@ -64,7 +67,7 @@ test("a source queue links to its dead letters, whose history is a table", async
   await expect(ui.row("rejected", ui.dialog)).toContainText(/jobs.*\d{4}-\d\d-\d\d \d\d:/);
 });
 
-test("a search reports the messages that retention removed ahead of it", async ({
+test("a search reports the messages that retention removed ahead of it @long", async ({
   ui,
   amqp,
   broker,
@@ -84,7 +87,7 @@ test("a search reports the messages that retention removed ahead of it", async (
   await expect(ui.main).toContainText("retention removed 250 messages");
 });
 
-test("a live tail can start again after its stream was replaced", async ({ ui, amqp }) => {
+test("a live tail can start again after its stream was replaced @long", async ({ ui, amqp }) => {
   await append(amqp, ["body-old"]);
   await ui.openAs("guest", "queues/%2F/log?tab=live-tail");
   await expect(ui.row("body-")).toHaveText([/body-old/]);
@@ -96,7 +99,11 @@ test("a live tail can start again after its stream was replaced", async ({ ui, a
   await expect(ui.row("body-")).toHaveText([/body-new/]);
 });
 
-test("a live tail distinguishes a silent stream from an empty one", async ({ ui, amqp, page }) => {
+test("a live tail distinguishes a silent stream from an empty one @long", async ({
+  ui,
+  amqp,
+  page,
+}) => {
   await append(amqp, []);
   await page.route("**/messages/search?*", (route) => route.abort());
   await ui.openAs("guest", "queues/%2F/log?tab=live-tail");

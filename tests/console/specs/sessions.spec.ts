@@ -23,7 +23,9 @@ test("login keeps the requested view, survives a reload and ends with logout", a
   await expect(ui.title).toHaveText("Log in to Warren");
 });
 
-test("a revoked session leads to the login page and back to the same view", async ({ ui }) => {
+test("a revoked session leads to the login page and back to the same view @long", async ({
+  ui,
+}) => {
   await ui.openAs("guest", "account");
   for (const button of ["Revoke", "Revoke all"]) {
     await ui.click(button);

@@ -23,7 +23,10 @@ test("search and dialogs work with the keyboard only", async ({ ui, page, amqp }
   await expect(ui.button("Publish")).toBeFocused();
 });
 
-test("the phone menu navigates, and the chosen theme survives a reload", async ({ ui, page }) => {
+test("the phone menu navigates, and the chosen theme survives a reload @long", async ({
+  ui,
+  page,
+}) => {
   await page.setViewportSize({ width: 360, height: 740 });
   await ui.openAs("guest", "");
   await ui.click("Menu");
@@ -35,7 +38,7 @@ test("the phone menu navigates, and the chosen theme survives a reload", async (
   await expect(page.locator("html")).toHaveCSS("color-scheme", "dark");
 });
 
-test("a purge without a response warns that it can still take effect", async ({
+test("a purge without a response warns that it can still take effect @long", async ({
   ui,
   page,
   amqp,

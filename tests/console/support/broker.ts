@@ -97,7 +97,8 @@ export class Cluster {
   /** Starts the node `warren@nodeN`. Nodes take turns in three zones. */
   async start(flags: string[], index = this.children.length): Promise<Broker> {
     const data = join(this.directory, `node${index + 1}`);
-    writeFileSync(`${data}.toml`, this.prefix && `management.path_prefix = "${this.prefix}"\n`);
+    const prefix = this.prefix && `management.path_prefix = "${this.prefix}"\n`;
+    writeFileSync(`${data}.toml`, `${prefix}mqtt.listeners.tcp.default = "127.0.0.1:0"\n`);
     const identity = ["--node-name", `warren@node${index + 1}`, "--zone", `eu-${(index % 3) + 1}`];
     const log = openSync(`${data}.log`, "w");
     const child = spawn(
@@ -110,6 +111,7 @@ export class Cluster {
         data,
         ...LISTENERS,
         ...identity,
+        ...(flags.includes("--protocols") ? [] : ["--protocols", "mqtt"]),
         ...flags,
       ],
       { stdio: ["ignore", "pipe", log], env: { ...process.env, ...this.environment } },

@@ -12,7 +12,8 @@ export class Ui {
   constructor(
     readonly page: Page,
     private readonly url: string,
-    private readonly checkDialogs: boolean,
+    /** axe-core needs seconds per view, so most of its checks are left to the long run. */
+    readonly isLongRun: boolean,
   ) {
     this.main = page.getByRole("main");
     this.dialog = page.getByRole("dialog");
@@ -78,7 +79,7 @@ export class Ui {
   /** Fills and submits the open dialog, which stays open if the action fails or has a result. */
   async attempt(fields: Fields = {}): Promise<void> {
     await this.fill(fields);
-    if (this.checkDialogs) await this.expectAccessible();
+    if (this.isLongRun) await this.expectAccessible();
     await this.dialog.locator("[type=submit]").click();
   }
 

@@ -1,6 +1,7 @@
 import { expect } from "@playwright/test";
 import type { Broker } from "./broker";
 import { deadLetter } from "./messages";
+import { Device } from "./mqtt";
 
 /** The view, text that it must show, and the tag that it needs beyond `management`. */
 type View = [path: string, text: string, needs?: "monitoring" | "administrator"];
@@ -45,6 +46,11 @@ export async function populate(broker: Broker, name: string): Promise<View[]> {
   const first = async (list: string) => encodeURIComponent((await broker.names(list))[0] ?? "");
   // These are read before the shovel opens its own connection.
   const [connection, channelName] = [await first("connections"), await first("channels")];
+  await broker.api("POST", "mqtt/%2F/traces", { client_id: name });
+  await broker.api("POST", "mqtt/%2F/bans", { type: "user", value: name, reason: name });
+  const device = await Device.connect(broker, name, { will: name });
+  await device.subscribe(`${name}/#`);
+  await device.retain(`state/${name}`, name);
   // The missing destination makes the shovel fail, so that its error contains the name too.
   await broker.api("PUT", `parameters/shovel/${id}/${id}`, {
     value: {
@@ -90,6 +96,13 @@ export async function populate(broker: Broker, name: string): Promise<View[]> {
     [`connections/${connection}`, name, "monitoring"],
     ["channels", "Channels"],
     [`channels/${channelName}`, name, "monitoring"],
+    ["devices", name],
+    [`devices/%2F/${id}`, `${name}/#`],
+    ["devices?tab=bans", name, "administrator"],
+    ["devices?tab=traces", name, "administrator"],
+    [`devices/%2F/${id}/trace`, "SUBACK", "administrator"],
+    ["retained", name],
+    [`retained?topic=state%2F${id}`, "Download"],
     ["users", name, "administrator"],
     [`users/${id}`, name, "administrator"],
     ["vhosts", name, "administrator"],

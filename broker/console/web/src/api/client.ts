@@ -23,7 +23,7 @@ function withOptions(path: string, options: unknown): string {
 export class Resource<T> {
   constructor(
     readonly path: string,
-    private readonly options: object = {},
+    readonly options: object = {},
   ) {}
 
   get url(): string {
@@ -34,8 +34,8 @@ export class Resource<T> {
     return new Resource(this.path, { ...this.options, ...options });
   }
 
-  load(): Promise<T> {
-    return fetchJson("get", this.url);
+  load(signal?: AbortSignal): Promise<T> {
+    return fetchJson("get", this.url, { signal });
   }
 }
 

@@ -5,7 +5,7 @@ import { useLayoutEffect, useState } from "preact/hooks";
 import { refreshSeconds } from "~/state/preferences";
 import { Store } from "~/state/store";
 import type { Resource } from "./client";
-import { ApiError, errorText, fetchJson } from "./transport";
+import { ApiError, errorText } from "./transport";
 
 const SLOW_MILLIS = 4000;
 const TIMEOUT_MILLIS = 30_000;
@@ -24,8 +24,14 @@ export const refreshAll = () => refreshCount.set(refreshCount.value + 1);
 
 type Update<T> = (change: (state: Query<T>) => Query<T>) => void;
 
-/** Loads `url` now, on request, and periodically if `live` or failing. Returns a stop function. */
-function poll<T>(url: string, live: boolean, update: Update<T>): () => void {
+interface Pace {
+  live: boolean;
+  /** The shortest time between refreshes, for a request that is expensive for the cluster. */
+  minSeconds: number;
+}
+
+/** Loads now, on request, and periodically if `live` or failing. Returns a stop function. */
+function poll<T>(source: Resource<T>, { live, minSeconds }: Pace, update: Update<T>): () => void {
   let request: AbortController | undefined;
   let timer: number | undefined;
   let hasLoaded = false;
@@ -43,7 +49,7 @@ function poll<T>(url: string, live: boolean, update: Update<T>): () => void {
     timer = setTimeout(() => update((state) => ({ ...state, slow: true })), SLOW_MILLIS);
     try {
       const signal = AbortSignal.any([cancelled, AbortSignal.timeout(TIMEOUT_MILLIS)]);
-      const data = await fetchJson<T>("get", url, { signal });
+      const data = await source.load(signal);
       if (cancelled.aborted) return;
       hasLoaded = true;
       shouldRetry = false;
@@ -56,7 +62,8 @@ function poll<T>(url: string, live: boolean, update: Update<T>): () => void {
       update((state) => (keepData ? { ...state, error, slow: false } : { error }));
     }
     clearTimeout(timer);
-    if (isPolling()) timer = setTimeout(resume, Number(refreshSeconds.value) * 1000);
+    const seconds = Math.max(Number(refreshSeconds.value), minSeconds);
+    if (isPolling()) timer = setTimeout(resume, seconds * 1000);
   }
 
   const isPolling = () => (live || shouldRetry) && refreshSeconds.value !== "0" && !document.hidden;
@@ -78,15 +85,19 @@ function poll<T>(url: string, live: boolean, update: Update<T>): () => void {
  * The current state of a resource. If only its options change (such as the filter or page), the
  * previous data stays visible until the new data arrives.
  */
-export function useQuery<T>(source: Resource<T> | false, { live = true } = {}): Query<T> {
+export function useQuery<T>(
+  source: Resource<T> | false,
+  { live = true, minSeconds = 0 }: Partial<Pace> = {},
+): Query<T> {
   const { path, url } = source || {};
   const [state, setState] = useState<Query<T> & { path?: string }>({});
+  // biome-ignore lint/correctness/useExhaustiveDependencies: the URL identifies the resource
   useLayoutEffect(() => {
-    if (!url) return;
-    return poll<T>(url, live, (change) =>
+    if (!source) return;
+    return poll(source, { live, minSeconds }, (change) =>
       setState((old) => ({ ...change(old.path === path ? old : {}), path })),
     );
-  }, [path, url, live]);
+  }, [path, url, live, minSeconds]);
 
   const isCurrent = state.path === path;
   useLayoutEffect(() => {

@@ -7,11 +7,13 @@ import {
   BoxIcon,
   CableIcon,
   ClockIcon,
+  CpuIcon,
   FileTextIcon,
   GaugeIcon,
   HeartPulseIcon,
   LayersIcon,
   type LucideIcon,
+  PinIcon,
   PlugIcon,
   RouteIcon,
   ScrollTextIcon,
@@ -31,6 +33,10 @@ import { ClusterPage } from "~/pages/cluster/ClusterPage";
 import { NodePage } from "~/pages/cluster/NodePage";
 import { BackupsPage } from "~/pages/definitions/BackupsPage";
 import { DefinitionsPage } from "~/pages/definitions/DefinitionsPage";
+import { ClientPage } from "~/pages/devices/ClientPage";
+import { DevicesPage } from "~/pages/devices/DevicesPage";
+import { RetainedPage } from "~/pages/devices/RetainedPage";
+import { TracePage } from "~/pages/devices/TracePage";
 import { ExchangePage } from "~/pages/exchanges/ExchangePage";
 import { ExchangesPage } from "~/pages/exchanges/ExchangesPage";
 import { LimitsPage } from "~/pages/limits/LimitsPage";
@@ -69,8 +75,12 @@ export const NAVIGATION: Record<string, Section[]> = {
       path: "queues",
       label: "Queues",
       icon: LayersIcon,
-      page: ([vhost, name]) =>
-        vhost && name ? <QueuePage vhost={vhost} name={name} /> : <QueuesPage />,
+      page([vhost, name]) {
+        if (!vhost || !name) return <QueuesPage />;
+        // This internal queue has routing keys instead of topics, and cannot be purged.
+        if (name === "amq.mqtt.retained") return <RetainedPage initialVhost={vhost} />;
+        return <QueuePage vhost={vhost} name={name} />;
+      },
     },
     {
       path: "exchanges",
@@ -86,6 +96,7 @@ export const NAVIGATION: Record<string, Section[]> = {
       page: ([vhost, name]) =>
         vhost && name ? <DelayQueuePage vhost={vhost} name={name} /> : <DelayedPage />,
     },
+    { path: "retained", label: "Retained messages", icon: PinIcon, page: () => <RetainedPage /> },
     { path: "routing", label: "Routing tester", icon: RouteIcon, page: () => <RoutingPage /> },
     {
       path: "policies",
@@ -112,6 +123,16 @@ export const NAVIGATION: Record<string, Section[]> = {
       label: "Channels",
       icon: ArrowLeftRightIcon,
       page: ([name]) => (name ? <ChannelPage name={name} /> : <ChannelsPage />),
+    },
+    {
+      path: "devices",
+      label: "Devices",
+      icon: CpuIcon,
+      page([vhost, client_id, view]) {
+        if (!vhost || !client_id) return <DevicesPage />;
+        const View = view === "trace" ? TracePage : ClientPage;
+        return <View vhost={vhost} client_id={client_id} />;
+      },
     },
   ],
   Access: [

@@ -8,6 +8,7 @@ const SECTIONS = {
   exchange: { path: "exchanges", needs: "management" },
   connection: { path: "connections", needs: "management" },
   channel: { path: "channels", needs: "management" },
+  device: { path: "devices", needs: "management" },
   policy: { path: "policies", needs: "management" },
   operator_policy: { path: "policies", needs: "management" },
   node: { path: "nodes", needs: "monitoring" },
@@ -33,6 +34,7 @@ export function objectHref({ kind, name, vhost }: Target): string | undefined {
   if (!hasRole(needs)) return undefined;
   switch (kind) {
     case "queue":
+    case "device":
       return href([path, vhost ?? "", name]);
     case "exchange":
       return href([path, vhost ?? "", name || DEFAULT_EXCHANGE]);

@@ -18,6 +18,8 @@ interface Props {
   loss?: ComponentChildren;
   /** Text that the user must type to confirm. */
   confirmText?: string;
+  /** A loss that the user must accept. The box is cleared if this text changes. */
+  consent?: string;
   wide?: boolean;
   disabled?: boolean;
   /** Leaves the refresh of the page's data to the caller. */
@@ -78,6 +80,11 @@ export function FormDialog({ title, action, loss, confirmText, children, ...prop
           {failure}
         </div>
         <div class="dialog-footer row">
+          {props.consent && (
+            <label key={props.consent} class="checkbox consent">
+              <input type="checkbox" required /> I accept this loss
+            </label>
+          )}
           <Button onClick={closeDialog}>{busy ? "Close" : "Cancel"}</Button>
           <Button submit primary danger={Boolean(loss)} disabled={unconfirmed || props.disabled}>
             {busy ? "Working…" : action}

@@ -1,15 +1,22 @@
 import { setParameters, useParameter } from "~/state/router";
 
-/** Edits the `filter` parameter of the current URL. */
-export function FilterInput({ label }: { label: string }) {
+interface Props {
+  label: string;
+  placeholder?: string;
+  parameter?: string;
+}
+
+/** Edits a parameter of the current URL, and returns to the first page. */
+export function FilterInput({ label, placeholder = label, parameter = "filter" }: Props) {
   return (
     <input
       type="search"
       aria-label={label}
-      placeholder={label}
+      placeholder={placeholder}
       maxLength={500}
-      value={useParameter("filter")}
-      onInput={(event) => setParameters({ filter: event.currentTarget.value, page: "" })}
+      autoCapitalize="off"
+      value={useParameter(parameter)}
+      onInput={(event) => setParameters({ [parameter]: event.currentTarget.value, page: "" })}
     />
   );
 }

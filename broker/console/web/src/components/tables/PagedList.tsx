@@ -25,6 +25,8 @@ interface Props<T> {
   source: Resource<Listing<T>>;
   columns: Column<NoInfer<T>>[];
   emptyHint: string;
+  /** The field that the server filters by, and the matches of other fields. */
+  search?: { field: string; others(text: string): ComponentChildren };
   /** Buttons that act on the selected rows. */
   bulkActions?(rows: T[]): ComponentChildren;
 }
@@ -45,6 +47,7 @@ export function PagedList<T extends Named>({
   source,
   columns,
   emptyHint,
+  search,
   bulkActions,
 }: Props<T>) {
   const filter = useDebounced(useParameter("filter"));
@@ -73,8 +76,8 @@ export function PagedList<T extends Named>({
   }, [beyondEnd]);
 
   const empty = filter ? (
-    <Empty icon={SearchXIcon} title="No matches">
-      No {noun} matches {quoted(filter)}.
+    <Empty icon={SearchXIcon} title={search ? `No matching ${search.field}` : "No matches"}>
+      No {search ? `${noun}'s ${search.field}` : noun} matches {quoted(filter)}.
     </Empty>
   ) : (
     <Empty title={`No ${noun}s`}>{emptyHint}</Empty>
@@ -102,6 +105,7 @@ export function PagedList<T extends Named>({
           Choose columns
         </Button>
       </div>
+      {filter && !regex && search?.others(filter)}
       <Loaded query={query}>
         {() => (
           <Table

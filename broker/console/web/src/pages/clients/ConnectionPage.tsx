@@ -14,6 +14,7 @@ import { Pairs } from "~/components/Pairs";
 import { StateBadge } from "~/components/StateBadge";
 import { LocalTable } from "~/components/tables/LocalTable";
 import { formatBytes, formatCount, formatTime } from "~/lib/format";
+import { DeviceButton } from "~/pages/devices/parts";
 import { CHANNEL_COLUMNS } from "./ChannelsPage";
 import { CloseConnectionsDialog } from "./CloseConnectionsDialog";
 import { LinksCard } from "./LinksCard";
@@ -24,6 +25,7 @@ export function ConnectionPage({ name }: { name: string }) {
   );
   const channels = useQuery(resource("/api/connections/{name}/channels", name));
   const { data } = query;
+  const clientId = data?.protocol.includes("MQTT") && data.user_provided_name;
   return (
     <Page
       title={data?.user_provided_name || name}
@@ -32,9 +34,12 @@ export function ConnectionPage({ name }: { name: string }) {
       badges={data && <StateBadge state={data.state} />}
       actions={
         data && (
-          <Button danger opens={<CloseConnectionsDialog connections={[data]} />}>
-            Disconnect
-          </Button>
+          <>
+            {clientId && <DeviceButton vhost={data.vhost} client_id={clientId} />}
+            <Button danger opens={<CloseConnectionsDialog connections={[data]} />}>
+              Disconnect
+            </Button>
+          </>
         )
       }
     >

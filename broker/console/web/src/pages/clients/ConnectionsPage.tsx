@@ -19,6 +19,7 @@ import { formatByteRate, formatTime } from "~/lib/format";
 import { hasRole } from "~/state/session";
 import { useVhost } from "~/state/vhosts";
 import { CloseConnectionsDialog } from "./CloseConnectionsDialog";
+import { NamedConnections } from "./NamedConnections";
 
 const COLUMNS: Column<Schema["Connection"]>[] = [
   {
@@ -77,6 +78,7 @@ export function ConnectionsPage() {
         }
         columns={COLUMNS}
         emptyHint="Clients appear here when they connect."
+        search={{ field: "address", others: (text) => <NamedConnections text={text} /> }}
         bulkActions={(rows) => (
           <Button danger opens={<CloseConnectionsDialog connections={rows} />}>
             Disconnect

@@ -4,18 +4,12 @@ import { Name } from "~/components/Name";
 import { type Column, countColumn, textColumn, wideOnly } from "~/components/tables/columns";
 import { formatBytes, formatTime, printable } from "~/lib/format";
 import { hrefWith } from "~/state/router";
+import { payloadPreview } from "./PayloadView";
 
 type Message = Schema["QueuedMessage"];
 
-function preview(message: Message) {
-  if (message.corrupt) return <Badge tone="danger">corrupt</Badge>;
-  if (message.payload_encoding === "base64") return <Badge>binary</Badge>;
-  return (
-    <code>
-      <Name>{message.payload.replace(/\s+/g, " ")}</Name>
-    </code>
-  );
-}
+const preview = (message: Message) =>
+  message.corrupt ? <Badge tone="danger">corrupt</Badge> : payloadPreview(message);
 
 const DEATH: Column<Message> = {
   label: "Dead-lettered",

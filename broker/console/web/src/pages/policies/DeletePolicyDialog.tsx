@@ -16,6 +16,7 @@ export function DeletePolicyDialog({
 }) {
   const source = resource(`/api/${kind}/{vhost}/{name}/deletion-preview`, vhost, name);
   const query = useQuery(source, { live: false });
+  const loss = query.data ? lossOf(query.data) : "";
   async function submit() {
     // The dialog reloads the shown preview after every attempt.
     if (query.data && hasOutgrown(await source.load(), query.data)) throw new Error(OUTGROWN);
@@ -29,7 +30,8 @@ export function DeletePolicyDialog({
       wide
       disabled={!query.data}
       onSubmit={submit}
-      loss={`Matching queues and exchanges immediately lose the settings of ${quoted(name)}. ${query.data ? lossOf(query.data) : ""}`}
+      loss={`Matching queues and exchanges immediately lose the settings of ${quoted(name)}. ${loss}`}
+      consent={loss}
     >
       <Loaded query={query}>{(preview) => <PolicyPreview preview={preview} />}</Loaded>
     </FormDialog>

@@ -60,6 +60,7 @@ export function PolicyDialog({ kind, policy }: { kind: PolicyKind; policy?: Sche
       action={preview ? "Save" : "Preview"}
       wide={Boolean(preview)}
       loss={loss}
+      consent={loss}
       onSubmit={submit}
     >
       {preview && (

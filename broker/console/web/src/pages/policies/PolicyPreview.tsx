@@ -129,7 +129,7 @@ function Warnings({ preview }: { preview: Preview }) {
   );
 }
 
-/** The effect of a policy change. If it loses messages, the enclosing form needs a confirmation. */
+/** The effect of a policy change. */
 export function PolicyPreview({ preview }: { preview: Preview }) {
   const { applies, overridden, released, dead_lettered, estimated, queues } = preview;
   const unlisted = applies + overridden + released - queues.length;
@@ -159,12 +159,6 @@ export function PolicyPreview({ preview }: { preview: Preview }) {
           </p>
         )}
       </Card>
-      {loss && (
-        // The key clears the box if the loss changes.
-        <label key={loss} class="checkbox">
-          <input type="checkbox" required /> I accept this loss
-        </label>
-      )}
     </>
   );
 }

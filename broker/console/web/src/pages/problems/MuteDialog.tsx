@@ -1,3 +1,4 @@
+import { useState } from "preact/hooks";
 import { api } from "~/api/client";
 import type { Schema } from "~/api/types";
 import { FormDialog } from "~/components/forms/FormDialog";
@@ -31,10 +32,12 @@ export function MuteDialog({
   problem: Problem;
 }) {
   const noun = object === "clients" ? "reason" : object;
+  const [scope, setScope] = useState("one");
   async function submit(form: FormValues) {
     const mute = {
       kind,
-      name: form.text("scope") === "all" ? undefined : (name ?? undefined),
+      name: scope === "one" ? (name ?? undefined) : undefined,
+      name_pattern: scope === "pattern" ? form.text("pattern") : undefined,
       reason: form.text("reason"),
       seconds: form.number("seconds") || undefined,
     };
@@ -54,8 +57,19 @@ export function MuteDialog({
           name="scope"
           options={[
             ["one", `Only the ${noun} ${quoted(name)}`],
+            ["pattern", `Every ${noun} whose name matches a pattern`],
             ["all", `Every ${noun}${vhost ? ` in the vhost ${quoted(vhost)}` : ""}`],
           ]}
+          onChange={setScope}
+        />
+      )}
+      {scope === "pattern" && (
+        <TextField
+          label="Pattern"
+          name="pattern"
+          initial={name?.replace(/^(mqtt-subscription-).*/s, "$1*")}
+          hint="* matches any text. For example, mqtt-subscription-meter-* covers those devices."
+          required
         />
       )}
       <SelectField label="Duration" name="seconds" options={DURATIONS} initial="86400" />

@@ -3,6 +3,7 @@ import { resource } from "~/api/client";
 import type { Schema } from "~/api/types";
 import { useQuery } from "~/api/useQuery";
 import { ActionButton } from "~/components/ActionButton";
+import { Badge } from "~/components/Badge";
 import { Card } from "~/components/Card";
 import { Empty } from "~/components/Empty";
 import { Loaded } from "~/components/Loaded";
@@ -23,7 +24,18 @@ const nameOrAll = (name: string | null | undefined) =>
 const COLUMNS: Column<Schema["Mute"]>[] = [
   textColumn("Kind", "kind"),
   { label: "Vhost", sort: "vhost", wideOnly: true, cell: ({ vhost }) => nameOrAll(vhost) },
-  { label: "Object", sort: "name", cell: ({ name }) => nameOrAll(name) },
+  {
+    label: "Object",
+    sort: "name",
+    cell: ({ name, name_pattern }) =>
+      name_pattern == null ? (
+        nameOrAll(name)
+      ) : (
+        <>
+          <Name>{name_pattern}</Name> <Badge>pattern</Badge>
+        </>
+      ),
+  },
   wideOnly(textColumn("Reason", "reason")),
   wideOnly(textColumn("User", "user")),
   {

@@ -13,6 +13,8 @@ import { Tabs } from "~/components/Tabs";
 import { rateAt } from "~/lib/fields";
 import { formatBytes, formatCount, formatRate, printable } from "~/lib/format";
 import { BindingsCard } from "~/pages/bindings/BindingsCard";
+import { clientOfQueue } from "~/pages/devices/mqtt";
+import { DeviceButton } from "~/pages/devices/parts";
 import { DeadLetterGroups } from "~/pages/messages/DeadLetterGroups";
 import { LiveTail } from "~/pages/messages/LiveTail";
 import { MessageBrowser } from "~/pages/messages/MessageBrowser";
@@ -36,8 +38,10 @@ export function QueuePage({ vhost, name }: ObjectRef) {
     ),
   );
   const { data } = query;
+  const clientId = clientOfQueue(name);
   const actions = data && (
     <>
+      {clientId && <DeviceButton vhost={vhost} client_id={clientId} />}
       <Button
         primary
         icon={SendIcon}

@@ -34,6 +34,8 @@ const COLUMNS: Column<Schema["Queue"]>[] = [
       </>
     ),
   },
+  // The state follows the name, because long names push the last columns out of view.
+  { label: "State", sort: "state", wideOnly: true, cell: (queue) => <QueueState queue={queue} /> },
   wideOnly(textColumn("Vhost", "vhost")),
   { label: "Type", sort: "type", wideOnly: true, cell: (queue) => <QueueFeatures queue={queue} /> },
   countColumn("Ready", "messages_ready"),
@@ -49,7 +51,6 @@ const COLUMNS: Column<Schema["Queue"]>[] = [
   optional(countColumn("Memory", "memory", formatBytes)),
   optional(textColumn("Policy", "policy")),
   optional(textColumn("Node", "node")),
-  { label: "State", sort: "state", wideOnly: true, cell: (queue) => <QueueState queue={queue} /> },
 ];
 
 export function QueuesPage() {
