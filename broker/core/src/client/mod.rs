@@ -105,8 +105,6 @@ pub struct Client<P = ()> {
     /// Whether the connection counts towards a limit, and is therefore reported to the other nodes.
     is_counted: bool,
     is_released: bool,
-    /// The release has freed a partial message, so the unconsumed input begins within a packet.
-    has_lost_framing: bool,
     next_incarnation: u32,
 }
 
@@ -145,7 +143,6 @@ impl Client {
             active: now,
             is_counted: false,
             is_released: false,
-            has_lost_framing: false,
             next_incarnation: 0,
         }
     }
@@ -174,7 +171,6 @@ impl Client {
             active: self.active,
             is_counted: self.is_counted,
             is_released: self.is_released,
-            has_lost_framing: self.has_lost_framing,
             next_incarnation: self.next_incarnation,
         }
     }

@@ -107,6 +107,8 @@ pub(super) struct ReadAhead {
     has_overtaken: bool,
     /// This empty state stands in for the real one while the protocol reads deferred packets.
     is_placeholder: bool,
+    /// The release has freed a partial message, so the unconsumed input begins within a packet.
+    has_lost_framing: bool,
 }
 
 impl ReadAhead {
@@ -212,6 +214,14 @@ impl<P> Client<P> {
         }
     }
 
+    pub(super) fn lose_framing(&mut self) {
+        self.read_ahead.get_or_insert_default().has_lost_framing = true;
+    }
+
+    pub(super) fn has_lost_framing(&self) -> bool {
+        self.read_ahead_is(|it| it.has_lost_framing)
+    }
+
     /// Counts messages without a confirm that still waited when their connection ended.
     pub(super) fn count_unhandled(&mut self, messages: u64) {
         let reason = match self.protocol {
@@ -266,7 +276,9 @@ pub(super) fn end_step(session: &mut impl Handler, now: Instant) {
     let waits = publishes_wait(session) && session.client().is_open();
     let client = session.client_mut();
     if !waits {
-        client.read_ahead.take_if(|it| !it.has_work());
+        client
+            .read_ahead
+            .take_if(|it| !it.has_work() && !it.has_lost_framing);
     } else if client.read_ahead.is_none() {
         let millis = match client.endpoint.is_blocked() {
             true => BLOCKED_MILLIS,

@@ -456,10 +456,6 @@ impl World {
         }
     }
 
-    pub(crate) fn is_end_awaited(&self, client: usize) -> bool {
-        self.clients[client].session.is_end_awaited(&self.env())
-    }
-
     /// Bytes that the session has left in the driver's buffer.
     pub(crate) fn unread(&self, client: usize) -> usize {
         self.clients[client].unread.len()

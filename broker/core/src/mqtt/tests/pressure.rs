@@ -1,6 +1,8 @@
 //! Clients that consume while their own publishes wait.
 
 use super::rig::*;
+use crate::amqp091::tests::world::World;
+use crate::endpoint::Env;
 
 #[test]
 fn device_that_publishes_first_takes_its_backlog_during_an_alarm() {
@@ -93,8 +95,13 @@ fn takeover_publishes_a_message_that_an_acknowledgement_has_overtaken() {
 }
 
 #[test]
-fn unread_messages_at_qos_0_are_counted_also_after_a_takeover() {
-    for (size, is_taken_over) in [(1, false), (1, true), (100_000, false)] {
+fn unread_messages_at_qos_0_are_counted_unless_a_takeover_has_freed_a_partial_packet() {
+    for (size, is_taken_over, counted) in [
+        (1, false, 2),
+        (1, true, 2),
+        (100_000, false, 2),
+        (100_000, true, 0),
+    ] {
         let mut rig = Rig::new();
         let client = rig.connect(clean(V311, "c"));
         rig.world
@@ -110,7 +117,8 @@ fn unread_messages_at_qos_0_are_counted_also_after_a_takeover() {
         }
         let unread = &input[input.len() - rig.world.unread(client)..];
         rig.world.session(client).discard_input(unread);
-        assert_eq!(discards(&mut rig.world, client), [(Discard::AtMostOnce, 2)]);
+        let discards = rig.world.session(client).take_counters().discards;
+        assert_eq!(discards[Discard::AtMostOnce], counted);
     }
 }
 
@@ -130,6 +138,11 @@ fn end_of_a_connection_is_awaited_only_if_it_has_a_subscription_or_a_will() {
         rig.subscriber(clean(V5, "b"), "t", 0),
         rig.connect(with_will),
     ];
-    let awaited = clients.map(|it| rig.world.is_end_awaited(it));
+    let (topology, other) = (&rig.world.topology.clone(), World::new());
+    let env = Env {
+        topology,
+        ..other.env()
+    };
+    let awaited = clients.map(|it| rig.world.session(it).is_end_awaited(&env));
     assert_eq!(awaited, [false, true, true]);
 }

@@ -44,7 +44,7 @@ pub enum Class {
     Backup,
     Exchange,
     Link,
-    /// The clients that have one fault. The object's name is its reason or their protocol.
+    /// The clients that are refused for one reason, which is the object's name.
     Clients,
     Limit,
 }

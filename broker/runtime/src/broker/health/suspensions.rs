@@ -24,7 +24,7 @@ pub(super) fn assess(assessor: &mut Assessor<'_>) {
         let object = Object {
             node: None,
             vhost: Some(vhost.clone()),
-            name: Some(b"mqtt".to_vec()),
+            name: Some(b"permission".to_vec()),
         };
         assessor.add(Kind::SubscriptionsSuspended, object, cause);
     }
