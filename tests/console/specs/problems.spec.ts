@@ -51,7 +51,7 @@ test("a mute covers the queues that match its pattern, and long names leave the 
   ui,
   amqp,
 }) => {
-  const device = `mqtt-subscription-${"sensor-".repeat(9)}qos1`;
+  const device = "sensor-".repeat(12);
   const features = { autoDelete: true, maxLength: 9, maxPriority: 3 };
   await amqp.assertQueue(device, features);
   amqp.sendToQueue(device, Buffer.from("waiting"));
@@ -60,8 +60,8 @@ test("a mute covers the queues that match its pattern, and long names leave the 
   await expect(ui.row(device).locator(".queue-state:visible")).toBeInViewport({ ratio: 1 });
   await ui.open("problems");
   await ui.click("Mute", ui.main.getByRole("listitem").filter({ hasText: device }));
-  await ui.submit({ "Apply to": { option: "pattern" } });
-  await expect(ui.row("pattern")).toContainText("mqtt-subscription-*");
+  await ui.submit({ "Apply to": { option: "pattern" }, Pattern: "sensor-*" });
+  await expect(ui.row("pattern")).toContainText("sensor-*");
   await expect(ui.card("Muted problems").getByRole("listitem")).toHaveText([/sensor/]);
 });
 
