@@ -65,12 +65,8 @@ impl Migration {
             self.say(&format!("note: {text}"));
         }
         self.report_unmovable(&from);
-        for text in self
-            .held(direction)
-            .await?
-            .iter()
-            .filter_map(|it| it.describe())
-        {
+        let held = self.held(direction).await?;
+        for text in held.iter().filter_map(|it| it.describe()) {
             self.say(&format!("note: {text}"));
         }
         if direction == Direction::Back && !tags.iter().any(|it| it == "impersonator") {

@@ -499,6 +499,7 @@ impl InternalSession {
             | Event::DirectReply { .. }
             | Event::LoggedIn(_)
             | Event::LimitAdded
+            | Event::ClientRulesChanged
             | Event::PermissionsChanged(_) => {}
         }
         Ok(())

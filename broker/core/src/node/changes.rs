@@ -51,11 +51,7 @@ pub(super) fn apply<D: Driver>(
         }
         let before = (!is_first && event_exchange::has_bindings(&next)).then(|| next.clone());
         if let Err(first) = next.apply(store, changes) {
-            let errors = changes.iter().filter_map(ApplyError::of);
-            let others = errors.filter(|it| *it != first);
-            for error in std::iter::once(first.clone()).chain(others) {
-                driver.notice(Notice::UnreadableRow(error.to_string()));
-            }
+            report_unreadable(driver, &first, changes);
         }
         if let Some(before) = before {
             announce(driver, &before, &next, (store, changes), follow_ups);
@@ -93,6 +89,14 @@ pub(super) fn apply<D: Driver>(
     // The task reads the topology, so the topology is installed first.
     if is_fenced {
         driver.note(NodeTask::NewIncarnation);
+    }
+}
+
+fn report_unreadable(driver: &mut impl Driver, first: &ApplyError, changes: &[Change]) {
+    driver.notice(Notice::UnreadableRow(first.to_string()));
+    let errors = changes.iter().filter_map(ApplyError::of);
+    for error in errors.filter(|it| it != first) {
+        driver.notice(Notice::UnreadableRow(error.to_string()));
     }
 }
 

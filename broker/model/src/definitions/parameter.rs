@@ -4,7 +4,7 @@
 //! field `value` is the parameter.
 //!
 //! Vhost parameters store limits, message tracing, deletion protection, shovels and federation
-//! upstreams. Mutes are parameters too. A node ignores parameters that it does not know.
+//! upstreams. Mutes, bans and traces are parameters too. A node ignores unknown parameters.
 
 use bytes::Bytes;
 use warren_cluster_core::rows::RowKey;

@@ -75,9 +75,7 @@ pub async fn serve(broker: Arc<Broker>) {
             broker.sessions().put_all(&Event::LimitAdded);
         }
         if !ruled_clients.is_empty() {
-            let (sessions, event) = (broker.sessions(), Event::ClientRulesChanged);
-            sessions.put_to_mqtt_clients(&ruled_clients, &event);
-            broker.forget_deleted_traces();
+            apply_client_rules(&broker, &ruled_clients);
         }
         patterns::precompile(&broker, changed_policies).await;
         let mut work = Work::default();
@@ -89,6 +87,12 @@ pub async fn serve(broker: Arc<Broker>) {
         policy_events = announce_policies(&broker, policy_events, &mut work);
         broker.submit(NODE, &mut work);
     }
+}
+
+fn apply_client_rules(broker: &Broker, hashes: &[Option<u64>]) {
+    let event = Event::ClientRulesChanged;
+    broker.sessions().put_to_mqtt_clients(hashes, &event);
+    broker.forget_deleted_traces();
 }
 
 /// Publishes some events about the policies of queues. Returns the change to continue with.

@@ -16,7 +16,6 @@ use super::submit::Submitter;
 use super::targets::{self, Target, Targets};
 use crate::broker::events::now_millis;
 use crate::broker::{Broker, random};
-use crate::grpc_status::of_exception;
 use crate::messages::properties;
 use crate::{audit, background};
 
@@ -92,7 +91,7 @@ async fn store(broker: &Arc<Broker>, vhost: &str) -> Result<Arc<Queue>, Status> 
             session: None,
         };
         let declared = broker.run(Operation::DeclareMqttStores, actor).await?;
-        declared.map_err(|error| of_exception(&error))?;
+        declared.map_err(|error| Status::unavailable(error.text))?;
     }
     find().ok_or_else(|| Status::not_found(format!("no vhost '{vhost}'")))
 }
