@@ -12,7 +12,7 @@ use tonic::{Code, Status};
 use super::ledger::Ledger;
 use super::queues::{Key, Queue, Queues};
 use super::record::{PARAMETER_PREFIX, Record, Records};
-use super::retained::Mark;
+use super::retained::{self, Mark};
 use super::schedule::{Room, Schedule, Schedules};
 use super::settings::Policies;
 use super::source::{Source, percent_encoded};
@@ -543,7 +543,7 @@ impl Local {
         vhost: &str,
         messages: Vec<proto::Message>,
     ) -> Result<()> {
-        if !messages.is_empty() {
+        for messages in retained::split_into_calls(messages) {
             let (mut client, vhost) = (MqttClient::new(self.connection()), vhost.to_owned());
             let request = proto::ImportRetainedRequest { vhost, messages };
             client.import_retained(request).await.map_err(refused)?;

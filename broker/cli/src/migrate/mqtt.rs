@@ -102,7 +102,8 @@ impl State {
     pub(super) fn findings(&self, queues: &Queues, own: u64) -> Vec<Finding> {
         let copied = self.has_copies().then(|| {
             format!(
-                "{} retained MQTT messages are copied in their AMQP form, so QoS 2 becomes QoS 1",
+                "{} retained MQTT messages are copied in their AMQP form, so QoS 2 becomes QoS 1, \
+                 and binary correlation data is omitted",
                 self.copied_retained
             )
         });

@@ -25,6 +25,10 @@ const PAGE_SIZE: usize = 500;
 const PAYLOAD_BYTES_MAX: u64 = 16 << 20;
 /// A changed message moves to the end of its store, so a busy store could be read forever.
 const PAGES_MAX: usize = 1 << 16;
+/// A node accepts a call of this size, whatever its `max_message_size`.
+const CALL_BYTES_MAX: usize = 192 << 10;
+/// The header with correlation data that is binary or long.
+const CORRELATION_HEADER: &str = "x-correlation-id";
 
 /// How far the retained messages of a vhost have been copied. It is stored as a global parameter.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -146,6 +150,35 @@ fn plain(key: &str, dot: &str) -> String {
     }
 }
 
+/// Omits binary correlation data, because the message browser has replaced its invalid UTF-8.
+fn intact_properties(item: &Value) -> Value {
+    let mut properties = item["properties"].clone();
+    let data = properties["headers"][CORRELATION_HEADER].as_str();
+    if data.is_some_and(|it| it.contains(char::REPLACEMENT_CHARACTER))
+        && let Some(headers) = properties["headers"].as_object_mut()
+    {
+        headers.remove(CORRELATION_HEADER);
+    }
+    properties
+}
+
+/// Keeps the order. A message that exceeds the size of a call gets a call of its own.
+pub(super) fn split_into_calls(messages: Vec<proto::Message>) -> Vec<Vec<proto::Message>> {
+    let mut calls: Vec<Vec<proto::Message>> = Vec::new();
+    let mut bytes = 0;
+    for message in messages {
+        let size = message.routing_key.len() + message.properties.len() + message.body.len();
+        bytes += size;
+        if let Some(call) = calls.last_mut().filter(|_| bytes <= CALL_BYTES_MAX) {
+            call.push(message);
+        } else {
+            calls.push(vec![message]);
+            bytes = size;
+        }
+    }
+    calls
+}
+
 fn message(item: &Value) -> Result<proto::Message> {
     let payload = item["payload"].as_str().unwrap_or_default();
     let body = match item["payload_encoding"] == "base64" {
@@ -155,7 +188,7 @@ fn message(item: &Value) -> Result<proto::Message> {
     let key = item["routing_key"].as_str().unwrap_or_default();
     Ok(proto::Message {
         routing_key: key.to_owned().into(),
-        properties: item["properties"].to_string(),
+        properties: intact_properties(item).to_string(),
         body: body.into(),
         ..Default::default()
     })
@@ -289,6 +322,28 @@ mod tests {
         ] {
             assert_eq!(plain(level_key(&item), "/"), level_key_of(topic));
         }
+    }
+
+    #[test]
+    fn binary_correlation_data_is_omitted_and_text_is_kept() {
+        let headers = |data: &str| {
+            let item = json!({ "properties": { "headers": { CORRELATION_HEADER: data } } });
+            intact_properties(&item)["headers"].clone()
+        };
+        assert_eq!(headers("a\u{fffd}"), json!({}));
+        assert_eq!(headers("a"), json!({ CORRELATION_HEADER: "a" }));
+    }
+
+    #[test]
+    fn page_is_split_into_calls_of_limited_size() {
+        let half = CALL_BYTES_MAX / 2;
+        let messages = [half, half, 1, 3 * half, 1, 1].map(|size| proto::Message {
+            body: vec![0_u8; size].into(),
+            ..Default::default()
+        });
+        let calls = split_into_calls(messages.to_vec());
+        assert_eq!(Vec::from_iter(calls.iter().map(Vec::len)), [2, 1, 1, 2]);
+        assert!(split_into_calls(Vec::new()).is_empty());
     }
 
     #[test]
