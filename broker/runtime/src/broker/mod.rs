@@ -122,7 +122,7 @@ pub struct Broker {
     /// Each queue uses one of these locks, chosen by its id.
     pub(crate) replay_locks: [tokio::sync::Mutex<()>; 31],
     pub(crate) backups: BackupState,
-    pub(crate) mqtt_searches: Semaphore,
+    pub(crate) mqtt_searches: Arc<Semaphore>,
 
     // Monitoring.
     statistics: Statistics,
@@ -174,7 +174,7 @@ impl Broker {
             imports: Arc::default(),
             replay_locks: Default::default(),
             backups: BackupState::new(&config),
-            mqtt_searches: Semaphore::new(MQTT_SEARCHES_AT_ONCE),
+            mqtt_searches: Arc::new(Semaphore::new(MQTT_SEARCHES_AT_ONCE)),
             statistics,
             health: Monitor::default(),
             gauges,

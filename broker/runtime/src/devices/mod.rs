@@ -27,7 +27,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::SemaphorePermit;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 use tonic::Status;
 use warren_api::admin_v1 as proto;
@@ -113,8 +113,9 @@ impl Devices {
         self.vhost.mqtt_store(name).map(|it| &**it)
     }
 
-    async fn search_permit(&self) -> Result<SemaphorePermit<'_>, Status> {
-        let permit = timeout(PERMIT_WAIT, self.broker.mqtt_searches.acquire()).await;
+    async fn search_permit(&self) -> Result<OwnedSemaphorePermit, Status> {
+        let searches = Arc::clone(&self.broker.mqtt_searches);
+        let permit = timeout(PERMIT_WAIT, searches.acquire_owned()).await;
         permit.ok().and_then(Result::ok).ok_or_else(|| {
             Status::resource_exhausted("the node is busy with other MQTT searches; try again")
         })

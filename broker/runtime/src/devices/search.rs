@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 use tonic::Status;
 use warren_api::admin_v1 as proto;
@@ -27,6 +28,9 @@ const CANDIDATES_MAX: usize = 16_384;
 const LISTED_SUBSCRIPTIONS: usize = 20;
 /// The number of subscriptions that fit into one response.
 const SUBSCRIPTIONS_MAX: usize = 4096;
+
+/// A call shares its permit with its scan, which continues if the call is cancelled.
+type Permit = Arc<OwnedSemaphorePermit>;
 
 /// A session. An imported one has no summary.
 pub(super) struct Found {
@@ -107,10 +111,10 @@ impl Devices {
             };
             let topic = (!request.topic.is_empty()).then(|| filter("topic", &request.topic));
             let topic = topic.transpose()?;
-            let _permit = self.search_permit().await?;
-            let page = match topic {
-                Some(topic) => self.find_subscribers(text(&topic), &criteria).await?,
-                None => self.find_sessions(&criteria).await?,
+            let permit = Arc::new(self.search_permit().await?);
+            let page = match topic.map(|it| text(&it)) {
+                Some(topic) => self.find_subscribers(topic, &criteria, &permit).await?,
+                None => self.find_sessions(&criteria, &permit).await?,
             };
             Ok(proto::ListMqttClientsResponse {
                 clients: self.describe(&page.found, LISTED_SUBSCRIPTIONS).await,
@@ -168,7 +172,7 @@ impl Devices {
         Ok(found.collect())
     }
 
-    async fn find_sessions(&self, criteria: &Criteria) -> Result<Page, Status> {
+    async fn find_sessions(&self, criteria: &Criteria, permit: &Permit) -> Result<Page, Status> {
         let (mut page, mut known) = self.read_stores(criteria).await?;
         page.cut(criteria.limit);
         if criteria.connected == Some(true) {
@@ -176,7 +180,7 @@ impl Devices {
         }
         let (topology, vhost) = (Arc::clone(&self.topology), Arc::clone(&self.vhost));
         let (owned, last) = (criteria.clone(), page.next.clone());
-        let ids = scan(move || {
+        let ids = scan(Arc::clone(permit), move || {
             known.sort_unstable();
             let is_known = |queue: &Queue| known.binary_search(&queue.id()).is_ok();
             // One more shows whether a further page exists.
@@ -224,7 +228,12 @@ impl Devices {
         }
     }
 
-    async fn find_subscribers(&self, topic: String, criteria: &Criteria) -> Result<Page, Status> {
+    async fn find_subscribers(
+        &self,
+        topic: String,
+        criteria: &Criteria,
+        permit: &Permit,
+    ) -> Result<Page, Status> {
         let deadline = Instant::now() + SEARCH_TIME;
         let (broker, vhost) = (Arc::clone(&self.broker), Arc::clone(&self.vhost));
         let candidates_max = match criteria.connected {
@@ -232,7 +241,7 @@ impl Devices {
             None => criteria.limit + 1,
         };
         let owned = criteria.clone();
-        let ids = scan(move || {
+        let ids = scan(Arc::clone(permit), move || {
             let range = owned.range(None, candidates_max);
             inspect::subscribers(&vhost, &topic, range, &broker.config().mqtt.session)
         });
@@ -256,7 +265,35 @@ fn imported(client_id: Bytes) -> Found {
     Found { client_id, stored }
 }
 
-async fn scan(search: impl FnOnce() -> Vec<Bytes> + Send + 'static) -> Result<Vec<Bytes>, Status> {
-    let ids = background::spawn(search).await;
+async fn scan(
+    permit: Permit,
+    search: impl FnOnce() -> Vec<Bytes> + Send + 'static,
+) -> Result<Vec<Bytes>, Status> {
+    let scanning = background::spawn(move || {
+        let ids = search();
+        drop(permit);
+        ids
+    });
+    let ids = scanning.await;
     ids.map_err(|_| Status::unavailable("the node is shutting down"))
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+    use tokio::sync::Semaphore;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn cancelled_search_keeps_its_permit_until_the_scan_ends() {
+        let searches = Arc::new(Semaphore::new(1));
+        let permit = Arc::clone(&searches).try_acquire_owned().unwrap();
+        let (release, released) = std::sync::mpsc::channel::<Bytes>();
+        let scanning = scan(Arc::new(permit), move || Vec::from_iter(released));
+        assert!(scanning.now_or_never().is_none());
+        assert_eq!(searches.available_permits(), 0);
+        drop(release);
+        assert!(searches.acquire().await.is_ok());
+    }
 }
