@@ -68,11 +68,13 @@ impl<'a, 'r> Lowest<'a, 'r> {
         }
     }
 
+    /// A queue's name can have any bytes, but client ids and the positions of pages are text.
     fn admits(&self, id: &[u8]) -> bool {
         self.greatest.is_none_or(|it| id < it)
             && self.range.last.is_none_or(|it| id <= it)
             && id > self.range.after
             && glob::matches(self.range.pattern, id)
+            && str::from_utf8(id).is_ok()
     }
 
     fn insert(&mut self, id: &'a [u8]) {
@@ -267,6 +269,17 @@ mod tests {
             levels.extend((is_open || levels.is_empty()).then_some("#"));
             levels.join("/")
         })
+    }
+
+    #[test]
+    fn id_that_is_not_text_is_not_listed() {
+        let lowest = Lowest::new(IdRange {
+            pattern: b"*",
+            after: b"",
+            last: None,
+            limit: 1,
+        });
+        assert!(lowest.admits("é".as_bytes()) && !lowest.admits(b"\xff"));
     }
 
     proptest! {
