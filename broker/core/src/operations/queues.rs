@@ -9,7 +9,7 @@ use warren_protocol::ReplyCode;
 use super::removal::Removal;
 use super::{Next, Stage, Step, mqtt, streams};
 use crate::auth::access::{self, Access, Resource};
-use crate::definitions::mqtt::MARKER;
+use crate::definitions::mqtt::{MARKER, client_of_clean_queue};
 use crate::definitions::shard_choice::is_client_local;
 use crate::definitions::{
     DeclareQueue, OPTIONS_SINCE, Owner, QueueKind, QueueRow, RowStore, arguments, changes,
@@ -38,6 +38,7 @@ impl Step<'_, '_> {
         let is_nameless = name.is_empty();
         let wanted = self.normalized(declare, name)?;
         self.require(Access::Configure, Resource::Queue(&wanted.name))?;
+        self.refuse_false_session(&wanted)?;
         let vhost = self.vhost()?;
         let default = self.context.topology.default_queue_kind(vhost.row());
         if let Some(queue) = vhost.queue(&wanted.name).cloned() {
@@ -83,6 +84,22 @@ impl Step<'_, '_> {
         // Other nodes look a generated name up on demand, so the declare does not wait for them.
         let is_found_by_name = is_nameless && store == RowStore::Local;
         self.create_queue(wanted.name.clone(), store, is_found_by_name, &row)
+    }
+
+    /// A queue that looks like that of a clean MQTT session would get the messages to its client.
+    /// MQTT connections declare their queues without a user.
+    fn refuse_false_session(&self, wanted: &DeclareQueue) -> Result<(), Exception> {
+        if self.actor.user.is_some()
+            && wanted.exclusive
+            && wanted.arguments.get(MARKER).is_some()
+            && client_of_clean_queue(&wanted.name).is_some()
+        {
+            let name = String::from_utf8_lossy(&wanted.name);
+            return Err(Exception::precondition(format!(
+                "cannot declare queue '{name}': only MQTT connections may set '{MARKER}' on it"
+            )));
+        }
+        Ok(())
     }
 
     /// The declaration with its final name, and without `x-name-prefix`.

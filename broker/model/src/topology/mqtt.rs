@@ -77,8 +77,10 @@ impl Vhost {
         }
         // The queue of the client's previous connection may still exist.
         let bindings = self.bindings.of_clean_sessions(client_id).filter(has_qos);
-        let queue = self.queue(&bindings.max_by_key(|it| it.version)?.destination)?;
-        (queue.row.is_exclusive() && queue.is_declared_by_mqtt()).then_some(queue)
+        // The queue of another client's persistent session can have a name of the same form.
+        let queues = bindings.filter_map(|it| Some((it.version, self.queue(&it.destination)?)));
+        let clean = queues.filter(|it| it.1.row.is_exclusive() && it.1.is_declared_by_mqtt());
+        clean.max_by_key(|it| it.0).map(|it| it.1)
     }
 }
 

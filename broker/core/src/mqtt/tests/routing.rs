@@ -1,10 +1,11 @@
 //! Messages from other protocols reach the subscribers that they reach on RabbitMQ.
 
-use warren_protocol::Properties as Amqp;
+use warren_protocol::methods::QueueDeclare;
+use warren_protocol::{FieldTable, Properties as Amqp, Table};
 
 use super::rig::*;
-use crate::amqp091::tests::world::publish_frames;
-use crate::definitions::mqtt::CLIENT_ID_BYTES_MAX;
+use crate::amqp091::tests::world::{publish_frames, short};
+use crate::definitions::mqtt::{CLIENT_ID_BYTES_MAX, MARKER};
 use crate::definitions::shard_choice::QueueShards as _;
 
 fn publish(rig: &mut Rig, exchange: &str, key: &str) {
@@ -141,4 +142,33 @@ fn clean_session_with_the_longest_identifier_can_subscribe() {
     let client = rig.subscriber(clean(V5, &id), "t", 0);
     publish(&mut rig, "amq.topic", "t");
     rig.expect(client, &["t=x"]);
+}
+
+#[test]
+fn persistent_session_with_a_similar_name_does_not_hide_a_clean_session() {
+    let mut rig = Rig::new();
+    let client = rig.subscriber(clean(V5, "c"), "t", 0);
+    let other = rig.subscriber(persistent("c-123456789012345678"), "t", 0);
+    publish(&mut rig, "", "mqtt-subscription-cqos0");
+    rig.expect(client, &["mqtt-subscription-cqos0=x"]);
+    rig.expect(other, &[]);
+}
+
+#[test]
+fn amqp_client_cannot_declare_a_queue_that_passes_for_a_clean_session() {
+    let mut rig = Rig::new();
+    let arguments = FieldTable::new().with(MARKER, true).to_bytes();
+    let declare = QueueDeclare {
+        queue: short("mqtt-subscription-c-1234567890123456789012"),
+        passive: false,
+        durable: false,
+        exclusive: true,
+        auto_delete: false,
+        nowait: false,
+        arguments: Table::from_raw(&arguments),
+    };
+    let client = rig.world.connect();
+    rig.world.send(client, 1, declare);
+    let said = rig.world.said(client).concat();
+    assert!(said.contains("PRECONDITION_FAILED"), "{said}");
 }
