@@ -207,6 +207,15 @@ fn report(is_json: bool, result: &serde_json::Value, text: &str) -> Result<()> {
     Ok(())
 }
 
+/// A `*` is valid in a client ID, but is usually meant as a wildcard.
+fn warn_of_star(client_id: &str, advice: &str) -> io::Result<()> {
+    if client_id.contains('*') {
+        let text = "`*` is not a wildcard in a client ID";
+        writeln!(io::stderr(), "warning: {text}; {advice}")?;
+    }
+    Ok(())
+}
+
 impl Mqtt {
     async fn clients(mut self, verb: Clients) -> Result<()> {
         let (vhost, is_json) = (self.vhost.clone(), self.is_json);
@@ -314,6 +323,9 @@ impl Mqtt {
                 seconds,
                 reason,
             } => {
+                if selector.type_name == "client-id" {
+                    warn_of_star(&selector.value, "for a pattern, use `client-id-pattern`")?;
+                }
                 let request = proto::CreateMqttBanRequest {
                     vhost: self.vhost,
                     r#type: selector.type_name,

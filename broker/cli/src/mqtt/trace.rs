@@ -11,7 +11,7 @@ use serde_json::json;
 use tokio::time::sleep;
 use warren_api::admin_v1 as proto;
 
-use super::{Mqtt, report, shown};
+use super::{Mqtt, report, shown, warn_of_star};
 use crate::client::refused;
 use crate::output::{EXIT_NO, printable, printable_json};
 use crate::tables::{self, Row as _};
@@ -58,6 +58,7 @@ impl Mqtt {
                 seconds,
                 detach,
             } => {
+                warn_of_star(&client_id, "start one trace per client")?;
                 let request = proto::StartMqttTraceRequest {
                     vhost,
                     client_id,

@@ -42,6 +42,9 @@ impl MuteRequest {
         if is_pattern && self.name.is_some() && self.name != self.name_pattern {
             return refuse("a mute has either a name or a name pattern".to_owned());
         }
+        if self.name_pattern.as_deref() == Some("") {
+            return refuse("the name pattern is empty; omit it to mute all objects".to_owned());
+        }
         let name = self.name_pattern.or(self.name);
         if name.is_some() && kind.class() == Class::Backup {
             return refuse(format!("a problem of the kind {} has no name", self.kind));

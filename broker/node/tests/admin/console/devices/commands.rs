@@ -105,6 +105,15 @@ async fn trace_command_shows_the_refusal_of_a_banned_client_and_ends_with_the_tr
     assert_eq!(site.connect("meter", GUEST, None).await.reason, 0);
     site.text("trace delete meter").await;
 
+    for (line, warns) in [
+        ("ban add client-id z*", true),
+        ("ban add client-id-pattern z*", false),
+        ("trace start z* --detach", true),
+    ] {
+        assert_eq!(site.text(line).await.contains("not a wildcard"), warns);
+    }
+    site.text("trace delete z*").await;
+
     site.text("trace start idle --for 1s").await;
     let traces = site.json("trace list").await;
     assert_eq!(lines(&traces, "client_id running"), ["idle false"]);
@@ -130,6 +139,8 @@ async fn pattern_mute_has_the_same_form_in_the_command_and_the_http_api() {
     }
     let both = json!({ "kind": "no-consumers", "name": "a", "name_pattern": "b*" });
     assert_eq!(site.api.call("POST mutes", both).await.status, 400);
+    let empty = json!({ "kind": "no-consumers", "name_pattern": "" });
+    assert_eq!(site.api.call("POST mutes", empty).await.status, 400);
     for number in 2..=21 {
         let wanted = json!({ "kind": "no-consumers", "name_pattern": format!("{number}*") });
         let status = site.api.call("POST mutes", wanted).await.status;
