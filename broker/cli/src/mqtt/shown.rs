@@ -51,6 +51,13 @@ fn state(client: &proto::MqttClient) -> String {
     state.to_owned()
 }
 
+fn last_contact(client: &proto::MqttClient) -> String {
+    match client.imported {
+        true => "-".to_owned(),
+        false => or_unknown(client.last_contact_ms.map(time)),
+    }
+}
+
 fn expiry(client: &proto::MqttClient) -> String {
     match (client.expires_ms, client.expiry_seconds) {
         (Some(at), _) => time(at),
@@ -220,7 +227,7 @@ impl Row for proto::MqttClient {
                 or_unknown(it.messages_ready),
                 or_unknown(it.messages_unacknowledged),
                 yes_or_no(it.will.is_some()),
-                or_unknown(it.last_contact_ms.map(time)),
+                last_contact(it),
                 expiry(it),
             ]
         };
@@ -339,6 +346,17 @@ impl Row for proto::MqttTrace {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn last_contact_of_an_imported_session_is_absent_and_not_unknown() {
+        let shown = |imported| {
+            last_contact(&proto::MqttClient {
+                imported,
+                ..proto::MqttClient::default()
+            })
+        };
+        assert_eq!([true, false].map(shown), ["-", UNKNOWN]);
+    }
 
     #[test]
     fn times_are_in_utc() {
