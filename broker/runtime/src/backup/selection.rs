@@ -27,6 +27,9 @@ impl Selection {
             (_, _, Some(to)) if is_invalid(to) => {
                 "`to` must have at most 255 bytes and no line break, and not begin with `amq.`"
             }
+            (_, Some(queue), _) if StoreName::parse(queue.as_bytes()).is_some() => {
+                "`queue` cannot select an internal store of MQTT; restore its whole vhost"
+            }
             (None, Some(_), _) => "`queue` needs `vhost`",
             (_, None, Some(_)) => "`to` needs `queue`",
             _ => return Ok(Self { vhost, queue, to }),
@@ -180,6 +183,7 @@ mod tests {
         for (selection, prune, cause) in [
             (["c", "", ""], false, "no vhost 'c'"),
             (["b", "r", ""], false, "no queue 'r' in vhost 'b'"),
+            (["a", "amq.mqtt.retained", ""], false, "whole vhost"),
             (["", "q", ""], false, "needs `vhost`"),
             (["a", "", "copy"], false, "needs `queue`"),
             (["a", "q", "amq.held"], false, "not begin with"),
