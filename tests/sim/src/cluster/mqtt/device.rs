@@ -75,6 +75,8 @@ pub(super) struct Device {
     pub(super) view: BTreeMap<String, usize>,
     /// Earlier connections, whose output the client no longer reads.
     pub(super) abandoned: Vec<Socket>,
+    /// The number of the latest connection that an operator has disconnected, or 0.
+    pub(super) evicted: u64,
 }
 
 impl Device {
@@ -99,6 +101,7 @@ impl Device {
             arrivals: Arrivals::default(),
             view: BTreeMap::new(),
             abandoned: Vec::new(),
+            evicted: 0,
         }
     }
 
@@ -111,6 +114,19 @@ impl Device {
         self.connection.as_ref()?.will
     }
 
+    /// The number and the client id of the current connection, after its CONNACK.
+    pub(super) fn accepted_connection(&self) -> Option<(u64, String)> {
+        let number = self.connection.as_ref().filter(|it| it.is_accepted)?.number;
+        Some((number, self.client_id(number)))
+    }
+
+    fn client_id(&self, connection: u64) -> String {
+        match self.role {
+            Role::Visitor => format!("v{connection}"),
+            _ => format!("c{}", self.name),
+        }
+    }
+
     fn is_accepted(&self) -> bool {
         self.connection.as_ref().is_some_and(|it| it.is_accepted)
     }
@@ -119,6 +135,7 @@ impl Device {
     pub(super) fn awaited(&self) -> Option<String> {
         let awaited = match (self.in_flight.first(), self.pending.first()) {
             _ if !self.is_accepted() => "CONNACK".to_owned(),
+            _ if self.connection.as_ref()?.number == self.evicted => "its eviction".to_owned(),
             _ if !self.is_subscribed => "SUBACK".to_owned(),
             (Some(it), _) => format!("the acknowledgement of message {}", it.number),
             (_, Some(id)) => format!("PUBREL {id}"),
@@ -215,7 +232,7 @@ impl Device {
         self.connects_at != u64::MAX || self.is_persistent() && self.version != Version::V5
     }
 
-    fn is_persistent(&self) -> bool {
+    pub(super) fn is_persistent(&self) -> bool {
         !matches!(self.role, Role::Viewer | Role::Visitor)
     }
 
@@ -233,13 +250,11 @@ impl Device {
         };
 
         ledger.connections += 1;
-        let (client_id, expiry) = match self.role {
-            Role::Visitor => (
-                format!("v{}", ledger.connections),
-                any(&mut self.rng, &[0, 2]),
-            ),
-            Role::Viewer => (format!("c{}", self.name), 0),
-            _ => (format!("c{}", self.name), LONG_SECONDS),
+        let client_id = self.client_id(ledger.connections);
+        let expiry = match self.role {
+            Role::Visitor => any(&mut self.rng, &[0, 2]),
+            Role::Viewer => 0,
+            _ => LONG_SECONDS,
         };
         let will = self.draw_will(ledger);
         self.connection = Some(Connection {

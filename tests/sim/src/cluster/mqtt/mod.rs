@@ -4,6 +4,7 @@
 //! must reach the state that MQTT's guarantees require.
 
 mod device;
+mod evictions;
 mod ledger;
 mod private_queue;
 mod stomp;
@@ -18,6 +19,7 @@ use crate::rng::Rng;
 use crate::run_options::any;
 use crate::trace::Trace;
 use device::{Device, Role};
+use evictions::Evictions;
 use ledger::{Fate, Ledger};
 use stomp::StompClient;
 
@@ -64,6 +66,7 @@ struct Run {
     rng: Rng,
     cluster: Cluster,
     devices: Vec<Device>,
+    evictions: Evictions,
     ledger: Ledger,
     stomp_clients: Vec<StompClient>,
     stomp_fates: Vec<Fate>,
@@ -99,6 +102,7 @@ impl Run {
             rng,
             cluster,
             devices: Vec::new(),
+            evictions: Evictions::new(Rng::new(!seed)),
             ledger: Ledger::default(),
         }
     }
@@ -125,6 +129,7 @@ impl Run {
             cluster.inject_fault();
             cluster.end_faults();
             cluster.watch();
+            self.evictions.step(cluster, &mut self.devices);
             for device in &mut self.devices {
                 if self.rng.permille(100) {
                     device.publish(&mut self.ledger);
