@@ -370,6 +370,9 @@ impl Node {
                 NodeTask::Reconfigure(version) => self.sweep.repeat_from(version),
                 NodeTask::CloseSessions(deletion) => deletions.push(deletion),
                 NodeTask::CountConnections => self.send_to_all_sessions(&Event::LimitAdded),
+                NodeTask::ApplyClientRules(_) => {
+                    self.send_to_all_sessions(&Event::ClientRulesChanged)
+                }
                 NodeTask::RecheckPermissions { user, vhost } => {
                     rights.insert((user, vhost));
                 }
