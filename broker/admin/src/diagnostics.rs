@@ -1,6 +1,7 @@
 //! The service `Diagnostics`: the state, settings and certificates of the called node, and the
 //! checks of `warren doctor`.
 
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use tonic::{Request, Response, Status};
@@ -13,7 +14,7 @@ use warren_cluster::task::spawn_blocking;
 use warren_config::log_level;
 use warren_config::protocols::OptionalProtocol;
 use warren_runtime::audit::{Event, describe};
-use warren_runtime::broker::Broker;
+use warren_runtime::broker::{Broker, statistics};
 use warren_runtime::control::{SET_LOG_LEVEL, SET_PROTOCOL, STOP};
 use warren_runtime::doctor;
 use warren_runtime::tasks::certificates;
@@ -160,6 +161,19 @@ fn set_value(broker: &Broker, key: &str, value: &str) -> Result<(), String> {
     }
 }
 
+fn absolute_text(path: &Path) -> String {
+    let absolute = std::path::absolute(path).unwrap_or_else(|_| PathBuf::from(path));
+    absolute.display().to_string()
+}
+
+fn log_files(broker: &Broker) -> Vec<String> {
+    let config = broker.config();
+    let [console_level, _] = config.logging.levels();
+    let console = (console_level != "off").then(|| "<stderr>".to_owned());
+    let file = config.log_file().as_deref().map(absolute_text);
+    file.into_iter().chain(console).collect()
+}
+
 fn description(broker: &Broker) -> proto::NodeDescription {
     let listeners = broker.open_ports().map(|port| proto::Listener {
         protocol: port.names().protocol.to_owned(),
@@ -170,6 +184,14 @@ fn description(broker: &Broker) -> proto::NodeDescription {
             .and_then(|tls| Some(tls.loaded().expiry()?.timestamp())),
     });
     let topology = broker.topology();
+    let os = match std::env::consts::OS {
+        "linux" => "Linux",
+        "macos" => "macOS",
+        other => other,
+    };
+    let cores = std::thread::available_parallelism();
+    let (used, limit) = statistics::descriptors();
+    let config_files = broker.config().sources.files.iter();
     proto::NodeDescription {
         name: broker.config().node_name.clone(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -188,5 +210,14 @@ fn description(broker: &Broker) -> proto::NodeDescription {
         data_dir: broker.config().data_dir.display().to_string(),
         vhosts: topology.vhosts().count() as u64,
         queues: topology.vhosts().map(|it| it.queues().len() as u64).sum(),
+        os: os.to_owned(),
+        cpu_cores: Some(cores.map_or(1, |it| it.get() as u32)),
+        file_descriptors: Some(proto::FileDescriptors {
+            used,
+            limit,
+            connection_limit: broker.clients_max() as u64,
+        }),
+        log_files: log_files(broker),
+        config_files: config_files.map(|it| absolute_text(it)).collect(),
     }
 }

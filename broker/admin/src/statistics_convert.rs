@@ -210,6 +210,7 @@ fn channel(view: &View, connection: &Connection, it: &Channel) -> proto::ClientC
             unacked: it.consumer.unacked,
             progress: view.progress(&it).name().to_owned(),
             unsettled_seconds: it.unsettled_seconds(),
+            arguments: arguments_text(&it.arguments()),
         });
     proto::ClientChannel {
         number: it.number,

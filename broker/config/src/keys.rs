@@ -104,7 +104,7 @@ impl Key<()> {
 
 impl Key {
     pub(crate) fn set(&self, config: &mut Config, value: &toml::Value) -> Result<(), String> {
-        config.secret_files.remove(self.name);
+        config.sources.secret_files.remove(self.name);
         if let (Some(unit), Some(text)) = (self.unit, value.as_str())
             && let Some(number) = unit.convert(text)?
         {

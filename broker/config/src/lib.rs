@@ -145,6 +145,14 @@ pub struct Config {
     pub is_drop_in: bool,
     /// Warnings about ignored or changed settings, of one line each.
     pub notes: Vec<String>,
+    pub sources: Sources,
+}
+
+/// The files from which the settings were read.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Sources {
+    /// The configuration files, in the order in which they were read.
+    pub files: Vec<PathBuf>,
     /// The keys whose values were read from files, with those files.
     pub secret_files: BTreeMap<&'static str, PathBuf>,
 }
@@ -232,7 +240,7 @@ impl Config {
             amqp_client: Default::default(),
             is_drop_in: false,
             notes: Vec::new(),
-            secret_files: BTreeMap::new(),
+            sources: Sources::default(),
         }
     }
 

@@ -38,6 +38,7 @@ impl Config {
             let is_toml = !has_rabbitmq_name || self.clone().apply_file(path).is_ok();
             if is_toml {
                 self.apply_file(path)?;
+                self.sources.files.push(path.to_owned());
             }
             let conf_d = path.with_file_name("conf.d");
             let has_conf_d = path.ends_with("rabbitmq.conf") && conf_d.is_dir();

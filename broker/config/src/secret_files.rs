@@ -46,7 +46,8 @@ fn read(path: &Path) -> Result<String, String> {
 impl Key {
     pub(super) fn set_from_file(&self, config: &mut Config, path: &Path) -> Result<(), String> {
         self.set(config, &read(path)?.into())?;
-        config.secret_files.insert(self.name, path.to_owned());
+        let files = &mut config.sources.secret_files;
+        files.insert(self.name, path.to_owned());
         Ok(())
     }
 }
@@ -58,7 +59,7 @@ impl Config {
     /// One of these files can no longer be read, or its value is invalid.
     pub fn with_current_files(&self, prefix: &str) -> Result<Self, String> {
         let mut config = self.clone();
-        for (name, path) in &self.secret_files {
+        for (name, path) in &self.sources.secret_files {
             if let Some(key) = keys::find(name).filter(|_| name.starts_with(prefix)) {
                 let set = key.set_from_file(&mut config, path);
                 set.map_err(|cause| format!("{name}: {cause}"))?;

@@ -9,6 +9,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use lapin::options::BasicConsumeOptions;
 use lapin::types::{AMQPValue, FieldTable};
 use tokio::runtime::Runtime;
 
@@ -545,14 +546,20 @@ pub(crate) fn drop_in_lists_and_closes_connections(
         let client = service.client("guest:guest", "%2f").await?;
         client.declare("q", Kind::Durable).await?;
         client.publish("q", b"held").await?;
-        let _consumer = client.consume("q").await?;
+        let mut arguments = FieldTable::default();
+        arguments.insert("note".into(), AMQPValue::Boolean(true));
+        arguments.insert("x-priority".into(), AMQPValue::LongInt(4));
+        let (channel, options) = (&client.channel, BasicConsumeOptions::default());
+        let consume = channel.basic_consume("q".into(), "".into(), options, arguments);
+        let _consumer = consume.await?;
         let lists = "rabbitmqctl -s list_connections user,channels
             rabbitmqctl -s list_channels number,consumer_count
-            rabbitmqctl -s list_consumers queue_name active
+            rabbitmqctl -s list_consumers queue_name active arguments
             rabbitmqctl -s list_queues --online messages_unacknowledged leader";
         eventually("statistics have the client", || async {
             let printed = service.run(lists, 0)?;
-            let wanted = "guest\t1\n1\t1\nq\ttrue\n1\trabbit@";
+            let wanted =
+                "guest\t1\n1\t1\nq\ttrue\t[{\"note\",true},{\"x-priority\",4}]\n1\trabbit@";
             ensure!(printed.starts_with(wanted), "{printed:?}");
             Ok(())
         })

@@ -179,10 +179,13 @@ fn consumer_row(it: &Consumer<'_>, out: &Output) -> Value {
     let mut row = it.json();
     row["channel_pid"] = pid(it.of.connection, it.of.channel.number).into();
     row["activity_status"] = if it.consumer.active { "up" } else { "waiting" }.into();
-    row["arguments"] = out.amqp_table(&match it.consumer.priority {
-        0 => json!({}),
-        priority => json!({ "x-priority": priority }),
-    });
+    // A node before 0.5.0 reports only the priority.
+    let arguments = match (it.consumer.arguments.as_str(), it.consumer.priority) {
+        ("", 0) => json!({}),
+        ("", priority) => json!({ "x-priority": priority }),
+        (all, _) => parsed(all),
+    };
+    row["arguments"] = out.amqp_table(&arguments);
     row
 }
 

@@ -162,16 +162,37 @@ fn sections<const N: usize>(all: [(&str, Vec<String>); N]) -> Result<()> {
     Ok(writeln!(io::stdout(), "{}", text.join("\n\n"))?)
 }
 
+fn bullets(items: &[String]) -> Vec<String> {
+    items.iter().map(|it| format!(" * {it}")).collect()
+}
+
+/// A node before 0.5.0 does not report its operating system.
+fn os(node: &proto::NodeDescription) -> Option<&str> {
+    Some(node.os.as_str()).filter(|it| !it.is_empty())
+}
+
 fn status_json(node: &proto::NodeDescription) -> Value {
+    let descriptors = node.file_descriptors.as_ref().map(|it| {
+        json!({
+            "total_used": it.used,
+            "total_limit": it.limit,
+            "sockets_used": node.connections,
+            "sockets_limit": it.connection_limit,
+        })
+    });
     json!({
         "node": node.name,
         "pid": node.pid,
+        "os": os(node),
         "uptime": node.uptime_ms / 1000,
         "product_name": "Warren",
         "product_version": node.version,
         "rabbitmq_version": RABBITMQ_VERSION,
         "is_under_maintenance": !node.serving,
         "data_directory": node.data_dir,
+        "config_files": node.config_files,
+        "log_files": node.log_files,
+        "file_descriptors": descriptors,
         "active_plugins": plugins::active(node),
         "tags": [],
         "alarms": alarms(node),
@@ -197,6 +218,7 @@ async fn node_status(call: &Call) -> Result<()> {
     call.output.banner(format!("Status of node {}", node.name));
     let runtime = vec![
         format!("OS PID: {}", node.pid),
+        format!("OS: {}", os(&node).unwrap_or("unknown")),
         format!("Uptime (seconds): {}", node.uptime_ms / 1000),
         format!("Is under maintenance?: {}", !node.serving),
         "Product name: Warren".to_owned(),
@@ -227,6 +249,8 @@ async fn node_status(call: &Call) -> Result<()> {
         format!("Queue count: {}", node.queues),
         format!("Virtual host count: {}", node.vhosts),
     ];
+    let descriptors = node.file_descriptors.iter();
+    let descriptors = descriptors.map(|it| format!("Total: {}, limit: {}", it.used, it.limit));
     let active = plugins::active(&node).into_iter();
     let listener = |it| format!("Interface: {}", listener_text(it));
     sections([
@@ -236,8 +260,11 @@ async fn node_status(call: &Call) -> Result<()> {
             "Data directory",
             vec![format!("Node data directory: {}", node.data_dir)],
         ),
+        ("Config files", bullets(&node.config_files)),
+        ("Log file(s)", bullets(&node.log_files)),
         ("Alarms", alarms(&node).iter().map(alarm_text).collect()),
         ("Memory", memory),
+        ("File Descriptors", descriptors.collect()),
         ("Free Disk Space", disk),
         ("Totals", totals),
         ("Listeners", listeners(&node).iter().map(listener).collect()),
@@ -272,42 +299,72 @@ async fn describe_all(
     Ok(all)
 }
 
+fn maintenance(node: &proto::NodeStatus, described: &[proto::NodeDescription]) -> &'static str {
+    let refuses = |it: &proto::NodeDescription| it.name == node.name && it.running && !it.serving;
+    match node.state() != NodeState::Active || described.iter().any(refuses) {
+        true => "under maintenance",
+        false => "not under maintenance",
+    }
+}
+
+/// The names of the nodes with their numbers of CPU cores. A node before 0.5.0 is omitted.
+fn cpu_cores(described: &[proto::NodeDescription]) -> Vec<(&str, u32)> {
+    described
+        .iter()
+        .filter_map(|it| Some((it.name.as_str(), it.cpu_cores?)))
+        .collect()
+}
+
+fn cluster_json(
+    status: &proto::ClusterStatusResponse,
+    described: &[proto::NodeDescription],
+) -> Value {
+    let members = names(status, |_| true);
+    let reachable = names(status, |it| it.reachable);
+    let version = json!({ "rabbitmq_name": "Warren", "rabbitmq_version": RABBITMQ_VERSION });
+    let nodes = status.nodes.iter();
+    let states = nodes.map(|it| (&it.name, maintenance(it, described)));
+    json!({
+        "cluster_name": status.name,
+        "disk_nodes": members,
+        "ram_nodes": [],
+        "cluster_tags": [],
+        "feature_flags": FEATURE_FLAGS.map(plugins::feature_flag),
+        "running_nodes": reachable,
+        "versions": Value::from_iter(reachable.iter().map(|it| (*it, version.clone()))),
+        "cpu_cores": Value::from_iter(cpu_cores(described)),
+        "maintenance_status": Value::from_iter(states),
+        "alarms": Vec::from_iter(described.iter().flat_map(alarms)),
+        // The sides of a partition never diverge, which is what RabbitMQ reports here.
+        "partitions": {},
+        "listeners": Value::from_iter(described.iter().map(|it| (&it.name, listeners(it)))),
+    })
+}
+
 async fn cluster(call: &Call) -> Result<()> {
     let status = cluster_status(call).await?;
     let described = describe_all(&status, call).await?;
-    let maintenance = |node: &proto::NodeStatus| {
-        let refuses =
-            |it: &proto::NodeDescription| it.name == node.name && it.running && !it.serving;
-        match node.state() != NodeState::Active || described.iter().any(refuses) {
-            true => "under maintenance",
-            false => "not under maintenance",
-        }
-    };
+    if call.output.is_json() {
+        return Ok(output::json(&cluster_json(&status, &described))?);
+    }
     let all_alarms = Vec::from_iter(described.iter().flat_map(alarms));
     let members = names(&status, |_| true);
     let reachable = names(&status, |it| it.reachable);
-    if call.output.is_json() {
-        let version = json!({ "rabbitmq_name": "Warren", "rabbitmq_version": RABBITMQ_VERSION });
-        let states = status.nodes.iter().map(|it| (&it.name, maintenance(it)));
-        return Ok(output::json(&json!({
-            "cluster_name": status.name,
-            "disk_nodes": members,
-            "ram_nodes": [],
-            "cluster_tags": [],
-            "feature_flags": FEATURE_FLAGS.map(plugins::feature_flag),
-            "running_nodes": reachable,
-            "versions": Value::from_iter(reachable.iter().map(|it| (*it, version.clone()))),
-            "maintenance_status": Value::from_iter(states),
-            "alarms": all_alarms,
-            // The sides of a partition never diverge, which is what RabbitMQ reports here.
-            "partitions": {},
-            "listeners": Value::from_iter(described.iter().map(|it| (&it.name, listeners(it)))),
-        }))?);
-    }
+    let cores = cpu_cores(&described);
+    let total_cores: u64 = cores.iter().map(|it| u64::from(it.1)).sum();
+    let basics = vec![
+        format!("Cluster name: {}", status.name),
+        format!("Total CPU cores available cluster-wide: {total_cores}"),
+    ];
+    let cores = cores
+        .iter()
+        .map(|(node, cores)| format!("Node: {node}, available CPU cores: {cores}"));
     let own = status.nodes.iter().find(|it| it.id == status.answered_by);
     let own = own.map_or("", |it| &it.name);
     call.output.banner(format!("Cluster status of node {own}"));
-    let state = |it: &proto::NodeStatus| format!("Node: {}, status: {}", it.name, maintenance(it));
+    let state = |it: &proto::NodeStatus| {
+        format!("Node: {}, status: {}", it.name, maintenance(it, &described))
+    };
     let version = |it: &proto::NodeDescription| format!("{}: Warren {}", it.name, it.version);
     let listener = |it: Value| {
         format!(
@@ -317,7 +374,7 @@ async fn cluster(call: &Call) -> Result<()> {
         )
     };
     sections([
-        ("Basics", vec![format!("Cluster name: {}", status.name)]),
+        ("Basics", basics),
         (
             "Disk Nodes",
             members.into_iter().map(String::from).collect(),
@@ -327,6 +384,7 @@ async fn cluster(call: &Call) -> Result<()> {
             reachable.into_iter().map(String::from).collect(),
         ),
         ("Versions", described.iter().map(version).collect()),
+        ("CPU Cores", cores.collect()),
         (
             "Maintenance status",
             status.nodes.iter().map(state).collect(),

@@ -73,6 +73,7 @@ pub fn config(environment: &Environment) -> Result<Config, Error> {
     config.amqp = vec![(config.amqp_interface(), config.amqp[0].port()).into()];
     let files = variables.files(&mut config.notes)?;
     let settings = settings_in(&files, true, &variables.all)?;
+    super::record_files(&mut config, &files)?;
     config.amqp_client.configuration_files = files.into_iter().filter(|it| it.is_file()).collect();
     apply(&mut config, variables.settings(settings)?)?;
     config.node_name = node_name(&config.node_name);

@@ -144,7 +144,19 @@ pub(super) fn apply_files<'a>(
     paths: impl Iterator<Item = &'a Path>,
     environment: &Environment,
 ) -> Result<(), Error> {
-    apply(config, settings_in(paths, false, environment)?)
+    let paths: Vec<PathBuf> = paths.map(Path::to_path_buf).collect();
+    record_files(config, &paths)?;
+    apply(config, settings_in(&paths, false, environment)?)
+}
+
+/// Adds the files that [`settings_in`] reads to [`Config::sources`].
+fn record_files(config: &mut Config, paths: &[PathBuf]) -> Result<(), Error> {
+    for path in paths {
+        let mut found = files(path, "conf")?;
+        found.retain(|it| !it.is_dir());
+        config.sources.files.extend(found);
+    }
+    Ok(())
 }
 
 fn apply(config: &mut Config, mut settings: Vec<Setting>) -> Result<(), Error> {

@@ -63,6 +63,7 @@ fn released_keys_and_variables_are_applied_without_a_warning() {
             expected.default_user.get_or_insert_with(|| "guest".into());
             expected.default_pass.get_or_insert_with(|| "guest".into());
         }
+        expected.sources.files.push(file.clone());
         assert_eq!(conf.expect(key), expected, "{key}");
     }
     std::fs::remove_file(file).expect("exists");

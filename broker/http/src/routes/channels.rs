@@ -11,7 +11,6 @@ use warren_broker_core::auth::identity::Privilege;
 use warren_broker_core::ids::QueueId;
 use warren_broker_core::interchange::table_to_json;
 use warren_broker_core::topology::Queue;
-use warren_protocol::Table;
 
 use super::connections::{ends, figures, find, named, visible};
 use crate::answer::{self, Answer, blocking};
@@ -320,18 +319,12 @@ impl ConsumerRow {
         let active = view.is_active(of);
         let is_full = consumer.prefetch != 0 && consumer.unacked >= consumer.prefetch;
         let [(peer_host, peer_port), _] = connection.ends();
-        let priority = (consumer.priority != 0).then(|| ("x-priority", json!(consumer.priority)));
-        // An MQTT client has no arguments. Its consumers share the limit of its connection.
-        let (timeout, prefetch_count) = match connection.is_mqtt() {
-            true => (None, channel.global_prefetch),
-            false => (consumer.timeout, consumer.prefetch),
+        // The consumers of an MQTT client share the limit of its connection.
+        let prefetch_count = match connection.is_mqtt() {
+            true => channel.global_prefetch,
+            false => consumer.prefetch,
         };
-        let timeout = timeout.map(|it| ("x-consumer-timeout", json!(it)));
-        let others = Table::from_raw(&consumer.arguments).to_field_table();
-        let mut arguments = table_to_json(&others.unwrap_or_default());
-        for (name, value) in priority.into_iter().chain(timeout) {
-            arguments[name] = value;
-        }
+        let arguments = table_to_json(&of.arguments());
         let of_queue = || view.topology.options(queue).consumer_timeout;
         Self {
             consumer_tag: String::from_utf8_lossy(&consumer.tag).into_owned(),

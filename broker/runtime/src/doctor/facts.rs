@@ -166,7 +166,7 @@ fn public_secrets(config: &Config) -> Vec<String> {
     let files = own.iter().chain(keys.into_iter().flatten());
     let files = files
         .chain(tokens.into_iter().flatten())
-        .chain(config.secret_files.values());
+        .chain(config.sources.secret_files.values());
     let mut public = Vec::from_iter(files.filter(|it| is_public(it)));
     public.sort_unstable();
     public.dedup();

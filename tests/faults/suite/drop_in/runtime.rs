@@ -33,6 +33,10 @@ pub(crate) fn drop_in_starts_detached_changes_settings_and_shuts_down(
     for (command, fact, alarm_code) in [
         ("ping", format!("OS PID: {}\n", read("pid")?).as_str(), 0),
         ("ping", "watermark setting: 2.4 gb\n", 0),
+        ("ping", "/conf.d/99-ports.conf\n", 0),
+        ("ping", "/logs/a.log\n", 0),
+        ("ping", "File Descriptors\n\nTotal: ", 0),
+        ("ping", ", available CPU cores: ", 0),
         (
             "set_vm_memory_high_watermark 0",
             "watermark setting: 0 gb\n",

@@ -54,6 +54,7 @@ pub use self::ledger::{SessionReport, SocketInfo};
 use self::logins::LoginCounts;
 use self::peers::Exchanged;
 pub use self::peers::{Reset, Subject};
+pub use self::process::descriptors;
 use self::queue_index::QueueIndexes;
 use self::report::{Connections, Queues, Summary};
 pub use self::requeue_loops::RequeueLoop;

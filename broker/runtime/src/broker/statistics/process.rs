@@ -7,6 +7,12 @@ use warren_platform::{descriptor_limit, memory::mapped_bytes, open_descriptors};
 use super::report::{Listener, Process};
 use crate::broker::Broker;
 
+/// The number of this process's open file descriptors, and their limit.
+#[must_use]
+pub fn descriptors() -> (u64, u64) {
+    (open_descriptors().unwrap_or(0), descriptor_limit())
+}
+
 /// `messages` counts the messages in the queues that this node leads.
 pub(super) fn describe(broker: &Broker, status: &Status, sockets: usize, messages: u64) -> Process {
     let (config, limits, alarms) = (broker.config(), broker.limits(), broker.alarms());

@@ -13,6 +13,7 @@ use warren_broker_core::topology::{Queue, Topology};
 use warren_cluster::task::BoxFuture;
 use warren_cluster_core::ids::{NodeId, ShardId};
 use warren_cluster_core::members::NodeState;
+use warren_protocol::{FieldTable, Table};
 
 use super::history::{Figure, Frame, Key};
 use super::peers::Subject;
@@ -73,6 +74,24 @@ pub struct ConsumerView<'a> {
     pub channel: &'a Channel,
     pub consumer: Consumer,
     pub queue: &'a Queue,
+}
+
+impl ConsumerView<'_> {
+    /// The arguments with which the client has created the consumer.
+    #[must_use]
+    pub fn arguments(&self) -> FieldTable {
+        let consumer = &self.consumer;
+        let others = Table::from_raw(&consumer.arguments).to_field_table();
+        let mut all = others.unwrap_or_default();
+        if consumer.priority != 0 {
+            all = all.with("x-priority", consumer.priority);
+        }
+        // An MQTT client has no arguments.
+        match consumer.timeout.filter(|_| !self.connection.is_mqtt()) {
+            Some(timeout) => all.with("x-consumer-timeout", i64::from(timeout)),
+            None => all,
+        }
+    }
 }
 
 pub struct View {
