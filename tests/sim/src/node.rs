@@ -371,7 +371,7 @@ impl Node {
                 NodeTask::CloseSessions(deletion) => deletions.push(deletion),
                 NodeTask::CountConnections => self.send_to_all_sessions(&Event::LimitAdded),
                 NodeTask::ApplyClientRules(_) => {
-                    self.send_to_all_sessions(&Event::ClientRulesChanged)
+                    self.send_to_all_sessions(&Event::ClientRulesChanged);
                 }
                 NodeTask::RecheckPermissions { user, vhost } => {
                     rights.insert((user, vhost));
