@@ -62,6 +62,11 @@ impl Migration {
                 || queues::movable(&self.queues(direction).await?).count() == 0,
             "no migration is running; start one with `warren migrate move`"
         );
+        if direction == Direction::In {
+            // Messages move during the wait. The losses are reported after it.
+            let from = self.queues(direction).await?;
+            self.repair_subscriptions(&from).await?;
+        }
         let goal = Goal {
             direction,
             quiet: Some(Duration::from_secs(waiting.quiet_period)),
@@ -87,11 +92,8 @@ impl Migration {
         if direction == Direction::In {
             self.copy_retained(&to, true).await?;
         }
-        let losses = self.mqtt_losses(direction, from).await?;
-        for text in &losses {
-            self.say(&format!("warning: {text}"));
-        }
-        if let Some(text) = refusal(&rows, !losses.is_empty(), accepted) {
+        let has_losses = self.report_mqtt_losses(direction, from).await?;
+        if let Some(text) = refusal(&rows, has_losses, accepted) {
             self.say(&text);
             return Ok(output::EXIT_NO);
         }
@@ -111,6 +113,19 @@ impl Migration {
             rows.len()
         ));
         Ok(0)
+    }
+
+    /// Returns whether there are any.
+    pub(super) async fn report_mqtt_losses(
+        &self,
+        direction: Direction,
+        from: &Queues,
+    ) -> Result<bool> {
+        let losses = self.mqtt_losses(direction, from).await?;
+        for text in &losses {
+            self.say(&format!("warning: {text}"));
+        }
+        Ok(!losses.is_empty())
     }
 
     async fn is_running(&self, direction: Direction) -> Result<bool> {
@@ -144,7 +159,8 @@ impl Migration {
                 origin = origin.or_else(|| turns.has_ended().then_some(&emptied));
             }
             let is_session = mqtt::is_session(&key.1);
-            if is_session && !readings.origin.queues.contains_key(key) {
+            let is_at_origin = readings.origin.queues.contains_key(key);
+            if is_session && !is_at_origin {
                 record = record.map(Record::of_ended_session);
                 origin = Some(&emptied);
             }
@@ -163,10 +179,11 @@ impl Migration {
                 queue.and_then(|it| it.messages).unwrap_or(0)
             });
             let is_past_session = is_session && turns.is_some_and(Turns::has_ended);
-            let ended = is_past_session.then(|| evidence.judge_ended()).flatten();
+            let ended = evidence.judge_ended(is_at_origin);
+            let ended = ended.filter(|_| is_past_session);
             rows.push(Row {
                 key: key.clone(),
-                has_ended: ended.is_some(),
+                has_ended: ended.as_ref().is_some_and(|it| it.reason.is_none()),
                 proof: ended.unwrap_or_else(|| evidence.judge(held)),
                 messages: destination.and_then(|it| it.0.messages),
                 will_expire: destination

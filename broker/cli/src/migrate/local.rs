@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 
 use anyhow::Result;
+use bytes::Bytes;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tonic::{Code, Status};
@@ -21,11 +22,14 @@ use crate::statistics::Statistics;
 use crate::{link, output};
 use warren_api::admin_v1 as proto;
 use warren_api::admin_v1::cluster_client::ClusterClient;
+use warren_api::admin_v1::definitions_client::DefinitionsClient;
 use warren_api::admin_v1::diagnostics_client::DiagnosticsClient;
+use warren_api::admin_v1::import_request::Part;
 use warren_api::admin_v1::mqtt_client::MqttClient;
 use warren_api::admin_v1::parameters_client::ParametersClient;
 use warren_api::admin_v1::policies_client::PoliciesClient;
 use warren_api::admin_v1::queues_client::QueuesClient;
+use warren_api::admin_v1::vhosts_client::VhostsClient;
 use warren_broker_model::definitions::links::offset_name;
 use warren_broker_model::definitions::{LINK_STATE_SINCE, link_hash};
 use warren_config::protocols::OptionalProtocol;
@@ -40,9 +44,26 @@ const DESCRIBED_MAX: usize = 500;
 const PAGE_SIZE: u32 = 500;
 /// The changes in flight. Each waits for a commit, and a deletion also for the end of its shovel.
 const CONCURRENT_CHANGES_MAX: usize = 64;
+/// The queries for MQTT sessions in flight.
+const CONCURRENT_QUERIES_MAX: usize = 16;
+/// The size of one uploaded chunk of a definitions file.
+const CHUNK_BYTES: usize = 64 << 10;
+/// The names that are stored per vhost and kind of loss. They must fit into one parameter.
+const REMEMBERED_MAX: usize = 100;
 
 /// The shovels of one direction, by their source queue.
 pub(super) type Shovels = BTreeMap<Key, proto::Link>;
+
+/// The state of an MQTT client's session in this cluster.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Presence {
+    /// The client has not connected yet.
+    Imported,
+    Resumed,
+    Absent,
+    /// A node runs version 0.4.0, or the client id is invalid.
+    Unknown,
+}
 
 pub(super) struct NewShovel<'a> {
     pub(super) key: &'a Key,
@@ -538,17 +559,112 @@ impl Local {
         self.set_parameters([(name, mark.to_json(vhost))]).await
     }
 
+    /// The vhost and the name of each object with this kind of loss, in the selected vhosts.
+    pub(super) async fn remembered(&self, kind: &str) -> Result<BTreeSet<Key>> {
+        let mut keys = BTreeSet::new();
+        for value in self.parameters(Direction::In).await?.values() {
+            let vhost = value["vhost"].as_str().filter(|it| self.is_selected(it));
+            if let Some((vhost, names)) = vhost.zip(value["lost"][kind].as_array()) {
+                let names = names.iter().filter_map(Value::as_str);
+                keys.extend(names.map(|it| (vhost.to_owned(), it.to_owned())));
+            }
+        }
+        Ok(keys)
+    }
+
+    /// Adds to the result of [`Self::remembered`], until the migration ends.
+    pub(super) async fn remember(&self, kind: &str, keys: &BTreeSet<Key>) -> Result<()> {
+        if keys.is_empty() {
+            return Ok(());
+        }
+        let earlier = self.remembered(kind).await?;
+        let mut vhosts = BTreeMap::<&String, Vec<&String>>::new();
+        for (vhost, name) in earlier.union(keys) {
+            vhosts.entry(vhost).or_default().push(name);
+        }
+        let prefix = Direction::In.parameter_prefix();
+        let parameters = vhosts.into_iter().map(|(vhost, mut names)| {
+            names.truncate(REMEMBERED_MAX);
+            let value = json!({ "vhost": vhost, "lost": { kind: names } });
+            (format!("{prefix}{kind}:{}", stable_name(vhost)), value)
+        });
+        self.set_parameters(parameters).await
+    }
+
+    /// The bindings of a vhost's queues. A missing vhost has none.
+    pub(super) async fn bindings(&self, vhost: &str) -> Result<Vec<proto::Binding>> {
+        let mut client =
+            VhostsClient::new(self.connection()).max_decoding_message_size(ANSWER_BYTES_MAX);
+        let vhost = vhost.to_owned();
+        let request = proto::ListContentsRequest { vhost };
+        let mut bindings = match client.list_bindings(request).await {
+            Err(status) if status.code() == Code::NotFound => Vec::new(),
+            response => response.map_err(refused)?.into_inner().bindings,
+        };
+        bindings.retain(|it| !it.to_exchange);
+        Ok(bindings)
+    }
+
+    /// The bindings are entries of a definitions file. It skips those that cannot be imported.
+    pub(super) async fn import_bindings(&self, bindings: Vec<Value>) -> Result<()> {
+        let file = json!({ "vhosts": [], "bindings": Value::Array(bindings) }).to_string();
+        let chunks = file.as_bytes().chunks(CHUNK_BYTES);
+        let mut parts = vec![Part::Options(proto::ImportOptions::default())];
+        parts.extend(chunks.map(|it| Part::Chunk(Bytes::copy_from_slice(it))));
+        let request = |part| proto::ImportRequest { part: Some(part) };
+        let requests = Vec::from_iter(parts.into_iter().map(request));
+        let requests = tonic::codegen::tokio_stream::iter(requests);
+        let mut client =
+            DefinitionsClient::new(self.connection()).max_decoding_message_size(ANSWER_BYTES_MAX);
+        let mut responses = client.import(requests).await.map_err(refused)?.into_inner();
+        while responses.message().await.map_err(refused)?.is_some() {}
+        Ok(())
+    }
+
+    /// One result for each vhost and client id, in the same order.
+    pub(super) async fn presences(&self, clients: &[Key]) -> Result<Vec<Presence>> {
+        let mut presences = Vec::new();
+        for chunk in clients.chunks(CONCURRENT_QUERIES_MAX) {
+            let calls = Vec::from_iter(chunk.iter().cloned().map(|(vhost, client_id)| {
+                let mut client = MqttClient::new(self.connection());
+                let request = proto::GetMqttClientRequest { vhost, client_id };
+                tokio::spawn(async move { client.get_mqtt_client(request).await })
+            }));
+            for call in calls {
+                presences.push(match call.await? {
+                    Ok(response) if response.get_ref().imported => Presence::Imported,
+                    Ok(_) => Presence::Resumed,
+                    Err(status) => match status.code() {
+                        Code::NotFound => Presence::Absent,
+                        Code::FailedPrecondition | Code::Unimplemented | Code::InvalidArgument => {
+                            Presence::Unknown
+                        }
+                        _ => return Err(refused(status)),
+                    },
+                });
+            }
+        }
+        Ok(presences)
+    }
+
+    /// Returns the routing keys of the messages that the node refuses because of their size.
     pub(super) async fn import_retained(
         &self,
         vhost: &str,
         messages: Vec<proto::Message>,
-    ) -> Result<()> {
+    ) -> Result<Vec<String>> {
+        let mut oversized = Vec::new();
         for messages in retained::split_into_calls(messages) {
+            let only = messages.first().filter(|_| messages.len() == 1);
+            let only = only.map(|it| output::lossy(&it.routing_key));
             let (mut client, vhost) = (MqttClient::new(self.connection()), vhost.to_owned());
             let request = proto::ImportRetainedRequest { vhost, messages };
-            client.import_retained(request).await.map_err(refused)?;
+            if let Err(status) = client.import_retained(request).await {
+                let key = only.filter(|_| status.code() == Code::OutOfRange);
+                oversized.push(key.ok_or_else(|| refused(status))?);
+            }
         }
-        Ok(())
+        Ok(oversized)
     }
 
     /// A page of the retained messages whose topics follow `after`.

@@ -21,6 +21,7 @@ mod schedule;
 mod settings;
 mod source;
 mod start;
+mod subscriptions;
 mod turns;
 mod wait;
 
@@ -242,10 +243,16 @@ impl Migration {
     }
 
     /// A sentence for each kind of MQTT state that stays at the origin. `back` has its own rule for
-    /// sessions.
+    /// sessions. It first copies the subscriptions that can still be copied.
     async fn mqtt_losses(&self, direction: Direction, from: &Queues) -> Result<Vec<String>> {
         Ok(match direction {
-            Direction::In => self.mqtt_state(from).await?.losses(from),
+            Direction::In => {
+                let mut losses = self.mqtt_state(from).await?.losses(from);
+                losses.extend(self.repair_subscriptions(from).await?);
+                let oversized = self.local.remembered(retained::OVERSIZED).await?;
+                losses.extend(oversized.iter().map(retained::describe_oversized));
+                losses
+            }
             Direction::Back => mqtt::losses_of_going_back(from),
         })
     }

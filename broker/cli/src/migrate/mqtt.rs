@@ -11,7 +11,7 @@ use serde_json::Value;
 use warren_broker_model::definitions::mqtt::StoreName;
 
 use super::check::Finding;
-use super::queues::{self, Key, Queues};
+use super::queues::{self, Key, Queue, Queues};
 use super::retained::{self, Pages, store_key, store_path};
 use super::source::{QUEUE_QUERY, Source};
 
@@ -45,6 +45,11 @@ pub(super) fn is_session(queue: &str) -> bool {
 /// RabbitMQ has a second queue for a session's subscriptions at QoS 0.
 pub(super) fn is_for_qos_0(queue: &str) -> bool {
     is_session(queue) && queue.ends_with("qos0")
+}
+
+/// Whether a session's queue outlasts its connection.
+pub(super) fn is_persistent(queue: &Queue) -> bool {
+    queue.obstacle.is_none_or(|it| it == RESUMED)
 }
 
 /// Marks the queues for QoS 0 as unmovable whose copy was deleted when their client connected.
@@ -122,9 +127,9 @@ impl State {
     /// A sentence for each kind of state that is lost.
     pub(super) fn losses(&self, queues: &Queues) -> Vec<String> {
         let count = |is_it: fn(&str) -> bool| {
-            let found = queues.iter().filter(|(key, queue)| {
-                is_it(&key.1) && queue.obstacle.is_none_or(|it| it == RESUMED)
-            });
+            let found = queues
+                .iter()
+                .filter(|(key, queue)| is_it(&key.1) && is_persistent(queue));
             found.count() as u64
         };
         let counts = [
@@ -229,7 +234,6 @@ fn count_with_qos_2(bindings: &[Value], queues: &Queues) -> usize {
 mod tests {
     use serde_json::json;
 
-    use super::super::queues::Queue;
     use super::*;
 
     const FIRST: &str = "mqtt-subscription-aqos1";

@@ -87,14 +87,25 @@ impl Evidence<'_> {
 
     /// The proof for a destination that may be deleted once its messages have arrived, as an MQTT
     /// session is. Its confirms are the only evidence then. `None` if the queue still exists.
-    pub(super) fn judge_ended(&self) -> Option<Proof> {
+    /// If the origin still has the session, its messages would not have expired there.
+    pub(super) fn judge_ended(&self, is_at_origin: bool) -> Option<Proof> {
         let has_ended = self.destination.is_none() || self.is_replaced();
         let is_complete = self.moved().is_some() && self.backlog_difference().is_none();
+        let reason = (is_at_origin && self.moved() != Some(0)).then(|| {
+            format!(
+                "its MQTT session has ended or expired, possibly with unread moved messages, \
+                 although it still exists in {}",
+                self.direction.origin()
+            )
+        });
         (has_ended && is_complete).then(|| Proof {
             moved: self.moved(),
             arrived: self.moved(),
-            verdict: Verdict::Verified,
-            reason: None,
+            verdict: match reason {
+                Some(_) => Verdict::Unverified,
+                None => Verdict::Verified,
+            },
+            reason,
         })
     }
 
@@ -337,13 +348,24 @@ mod tests {
         let with = |change: fn(&mut Case)| {
             let mut case = Case::new();
             change(&mut case);
-            case.evidence().judge_ended().map(|it| it.verdict)
+            case.evidence().judge_ended(false).map(|it| it.verdict)
         };
         assert_eq!(with(|_| {}), None);
         assert_eq!(with(|it| it.destination = None), Some(Verified));
         assert_eq!(with(|it| it.destination().0.id = Some(2)), Some(Verified));
         let short = with(|it| (it.destination, it.totals().forwarded) = (None, 99));
         assert_eq!(short, None);
+    }
+
+    #[test]
+    fn ended_session_with_moved_messages_is_unverified_if_the_origin_still_has_it() {
+        let with = |moved| {
+            let mut case = Case::new();
+            case.destination = None;
+            (case.totals().forwarded, case.record().backlog) = (moved, Some(moved));
+            case.evidence().judge_ended(true).map(|it| it.verdict)
+        };
+        assert_eq!([0, 100].map(with), [Some(Verified), Some(Unverified)]);
     }
 
     #[test]

@@ -29,6 +29,8 @@ const PAGES_MAX: usize = 1 << 16;
 const CALL_BYTES_MAX: usize = 192 << 10;
 /// The header with correlation data that is binary or long.
 const CORRELATION_HEADER: &str = "x-correlation-id";
+/// The kind of loss of a message that is too large for this cluster.
+pub(super) const OVERSIZED: &str = "oversized";
 
 /// How far the retained messages of a vhost have been copied. It is stored as a global parameter.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -111,6 +113,13 @@ pub(super) fn count_in(queues: &Queues) -> u64 {
     let name = store_key("").1;
     let stores = queues.iter().filter(|it| it.0.1 == name);
     stores.filter_map(|it| it.1.messages).sum()
+}
+
+pub(super) fn describe_oversized((vhost, key): &Key) -> String {
+    format!(
+        "the retained MQTT message with routing key '{key}' in vhost '{vhost}' is not moved, \
+         because it exceeds this cluster's max_message_size"
+    )
 }
 
 fn is_readable(item: &Value) -> bool {
@@ -265,7 +274,13 @@ impl Migration {
             let messages = items.iter().filter(|it| is_readable(it)).map(message);
             let messages = messages.collect::<Result<Vec<_>>>()?;
             copied += messages.len();
-            self.local.import_retained(vhost, messages).await?;
+            let keys = self.local.import_retained(vhost, messages).await?;
+            copied -= keys.len();
+            let oversized = BTreeSet::from_iter(keys.into_iter().map(|it| (vhost.to_owned(), it)));
+            self.local.remember(OVERSIZED, &oversized).await?;
+            for key in &oversized {
+                self.say(&format!("warning: {}", describe_oversized(key)));
+            }
             if let Some(last) = items.last().and_then(|it| it["id"].as_u64()) {
                 mark.next = last + 1;
             }

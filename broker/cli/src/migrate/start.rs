@@ -47,9 +47,7 @@ impl Migration {
         let others = count_other_consumers(direction, &from, &shovels, moving.ordered)?;
         self.check_limits(direction, (&from, &to), &schedules)
             .await?;
-        for text in self.mqtt_losses(direction, &from).await? {
-            self.say(&format!("warning: {text}"));
-        }
+        self.report_mqtt_losses(direction, &from).await?;
         if direction == Direction::In {
             self.copy_retained(&to, false).await?;
         }

@@ -100,6 +100,47 @@ pub(crate) fn migration_in_turns_loses_nothing_when_the_command_and_the_node_are
     Ok(())
 }
 
+pub(crate) fn late_subscription_is_copied_until_its_client_switches_and_is_then_a_loss(
+    context: &Context,
+    _: &Runtime,
+) -> Result<()> {
+    let (old, old_running) = start(context, "migrate-late-old")?;
+    let (new, running) = start(context, "migrate-late-new")?;
+    let subscribe = |node: &Running, client: &str, filter: &str| -> Result<()> {
+        let mut device = connect(node, &Login::persistent(client))?;
+        device.subscribe(filter, QoS::AtLeastOnce)?;
+        device.disconnect()
+    };
+    let (http, amqp) = (old.address("http"), old.address("amqp"));
+    let run = |words, code| migrate(&new, (&http, &amqp), words, code);
+    for client in ["waiting", "switched", "changed"] {
+        subscribe(&old_running, client, "early")?;
+    }
+    run("definitions", 0)?;
+    subscribe(&old_running, "waiting", "late")?;
+    subscribe(&old_running, "switched", "late")?;
+    let mut backend = connect(&old_running, &Login::clean("backend"))?;
+    backend.publish(Publish {
+        qos: QoS::AtLeastOnce,
+        topic: "late",
+        id: 1,
+        payload: b"on",
+        ..Publish::default()
+    })?;
+    backend.disconnect()?;
+    subscribe(&running, "switched", "early")?;
+    subscribe(&running, "changed", "other")?;
+
+    ensure!(run("move", 0)?.contains("copying 1 MQTT subscriptions"));
+    let mut device = connect(&running, &Login::persistent("waiting"))?;
+    device.expect_message("on")?;
+    device.disconnect()?;
+    let report = run("finish --quiet-period 1", 3)?;
+    let loss = "at least 1 MQTT sessions, such as that of client 'switched'";
+    ensure!(report.contains(loss), "{report}");
+    run("finish --quiet-period 1 --accept-mqtt-losses", 0).map(drop)
+}
+
 pub(crate) fn retained_messages_reach_connected_subscribers_and_are_not_moved_back(
     context: &Context,
     runtime: &Runtime,
