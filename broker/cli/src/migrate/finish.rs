@@ -164,6 +164,10 @@ impl Migration {
                 record = record.map(Record::of_ended_session);
                 origin = Some(&emptied);
             }
+            if origin.is_some_and(mqtt::is_left_behind) && !to.contains_key(key) {
+                // The rest of its backlog is still at the origin, and is reported as an MQTT loss.
+                record = record.map(Record::of_ended_session);
+            }
             let destination = to
                 .get(key)
                 .map(|it| (it, Settings::of(vhost, it, &policies)));
@@ -178,9 +182,9 @@ impl Migration {
                 let queue = to.get(&held::holding_queue(vhost));
                 queue.and_then(|it| it.messages).unwrap_or(0)
             });
-            let is_past_session = is_session && turns.is_some_and(Turns::has_ended);
+            let may_end = direction == Direction::In || turns.is_some_and(Turns::has_ended);
             let ended = evidence.judge_ended(is_at_origin);
-            let ended = ended.filter(|_| is_past_session);
+            let ended = ended.filter(|_| is_session && may_end);
             rows.push(Row {
                 key: key.clone(),
                 has_ended: ended.as_ref().is_some_and(|it| it.reason.is_none()),

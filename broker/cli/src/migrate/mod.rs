@@ -249,12 +249,27 @@ impl Migration {
             Direction::In => {
                 let mut losses = self.mqtt_state(from).await?.losses(from);
                 losses.extend(self.repair_subscriptions(from).await?);
+                losses.extend(self.count_left_behind(from).await?);
                 let oversized = self.local.remembered(retained::OVERSIZED).await?;
                 losses.extend(oversized.iter().map(retained::describe_oversized));
                 losses
             }
             Direction::Back => mqtt::losses_of_going_back(from),
         })
+    }
+
+    /// A sentence about the messages of the sessions that are left behind, if there are any.
+    async fn count_left_behind(&self, from: &Queues) -> Result<Option<String>> {
+        let mut left = Queues::new();
+        for (key, queue) in from.iter().filter(|it| mqtt::is_left_behind(it.1)) {
+            let mut queue = queue.clone();
+            // Only movable queues are counted.
+            queue.obstacle = None;
+            left.insert(key.clone(), queue);
+        }
+        self.declare_passively(Direction::In, &mut left, |_, _| true)
+            .await?;
+        Ok(mqtt::describe_left_behind(&left))
     }
 
     async fn mqtt_state(&self, from: &Queues) -> Result<mqtt::State> {

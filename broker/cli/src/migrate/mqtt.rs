@@ -17,6 +17,7 @@ use super::source::{QUEUE_QUERY, Source};
 
 const SESSION_PREFIX: &str = "mqtt-subscription-";
 const RESUMED: &str = "was left behind when its MQTT session resumed in this cluster";
+const LEFT_BEHIND: &str = "belongs to an MQTT session that has no copy or no shovel here";
 /// RabbitMQ's names of its listeners for MQTT.
 const LISTENERS: [&str; 3] = ["mqtt", "mqtts", "web-mqtt"];
 /// A list of connections can lack those that are younger than this.
@@ -49,7 +50,7 @@ pub(super) fn is_for_qos_0(queue: &str) -> bool {
 
 /// Whether a session's queue outlasts its connection.
 pub(super) fn is_persistent(queue: &Queue) -> bool {
-    queue.obstacle.is_none_or(|it| it == RESUMED)
+    queue.obstacle.is_none_or(|it| it == RESUMED) || is_left_behind(queue)
 }
 
 /// Marks the queues for QoS 0 as unmovable whose copy was deleted when their client connected.
@@ -59,6 +60,34 @@ pub(super) fn exclude_resumed(from: &mut Queues, to: &Queues) {
             queue.obstacle = queue.obstacle.or(Some(RESUMED));
         }
     }
+}
+
+/// Marks the sessions as unmovable whose messages have no way into this cluster. Any client can
+/// cause that with a clean start, so such a session must not delay the other queues.
+pub(super) fn leave_behind(from: &mut Queues, can_move: impl Fn(&Key, &Queue) -> bool) {
+    for (key, queue) in from.iter_mut().filter(|it| is_session(&it.0.1)) {
+        if !can_move(key, queue) {
+            queue.obstacle = queue.obstacle.or(Some(LEFT_BEHIND));
+        }
+    }
+}
+
+pub(super) fn is_left_behind(queue: &Queue) -> bool {
+    queue.obstacle == Some(LEFT_BEHIND)
+}
+
+/// The loss of the messages in these queues, which are left behind.
+pub(super) fn describe_left_behind(left: &Queues) -> Option<String> {
+    let mut filled = left
+        .iter()
+        .filter(|(_, it)| it.ready.or(it.messages) != Some(0));
+    let example = queues::title(filled.next()?.0);
+    Some(format!(
+        "messages stay at the source for {} MQTT sessions that have ended in this cluster or are \
+         newer than the migration, such as {example}; to move them, run `warren migrate \
+         definitions` and `move`",
+        filled.count() + 1
+    ))
 }
 
 impl State {
@@ -262,6 +291,20 @@ mod tests {
             assert_eq!(losses(name, |it| it.is_rabbitmq = true), expected);
             assert_eq!(losses(name, |it| it.hides_expiries = true), expected);
         }
+    }
+
+    #[test]
+    fn only_a_session_is_left_behind_and_only_its_messages_are_a_loss() {
+        let mut from = named(&[FIRST, "q"]);
+        leave_behind(&mut from, |_, _| false);
+        assert_eq!(queues::movable(&from).count(), 1);
+        assert!(from.values().all(is_persistent));
+        from.retain(|_, it| is_left_behind(it));
+        let is_loss = [Some(0), Some(1), None].map(|ready| {
+            from.values_mut().for_each(|it| it.ready = ready);
+            describe_left_behind(&from).is_some()
+        });
+        assert_eq!(is_loss, [false, true, true]);
     }
 
     #[test]

@@ -219,12 +219,8 @@ pub(super) fn unmovable_of_unknown_length(queues: &Queues) -> Option<String> {
 }
 
 /// Fails unless every movable queue of `from` also exists in `to`.
-pub(super) fn require_copies(
-    from: &Queues,
-    to: &Queues,
-    may_be_missing: impl Fn(&Key, &Queue) -> bool,
-) -> Result<()> {
-    match movable(from).find(|(key, it)| !to.contains_key(key) && !may_be_missing(key, it)) {
+pub(super) fn require_copies(from: &Queues, to: &Queues) -> Result<()> {
+    match movable(from).find(|(key, _)| !to.contains_key(key)) {
         Some(((vhost, name), _)) => bail!(
             "queue '{name}' in vhost '{vhost}' does not exist in this cluster; run `warren migrate \
              definitions`, or declare the queue"
@@ -286,7 +282,7 @@ mod tests {
         let queue = Queue::of_json(&json!({ "durable": true, "messages": 5 }));
         let mut from = Queues::from([(("v".to_owned(), "amq.gen-1".to_owned()), queue)]);
         exclude_reserved_names(&mut from);
-        require_copies(&from, &Queues::new(), |_, _| false).unwrap();
+        require_copies(&from, &Queues::new()).unwrap();
         let text = unmovable(&from).next().unwrap();
         assert!(text.contains("reserved name, so its 5 messages"), "{text}");
     }

@@ -31,7 +31,11 @@ impl Migration {
         if direction == Direction::In {
             let finishing = self.local.finishing(direction).await?;
             mqtt::exclude_resumed(&mut from, &to);
-            self.require_copies(&from, &to, &stored)?;
+            // Otherwise, `definitions` has probably not run.
+            if !to.is_empty() || !shovels.is_empty() || !stored.is_empty() {
+                mqtt::leave_behind(&mut from, |key, _| to.contains_key(key));
+            }
+            queues::require_copies(&from, &to)?;
             queues::require_empty_streams(&from, &to, |it| shovels.contains_key(it), &finishing)?;
         }
         let schedules = self.schedules(&stored, &from, moving).await?;
@@ -94,20 +98,6 @@ impl Migration {
             room.limit(None, stored.shovels_max());
         }
         stored.renewed(from, &room, moving.ordered)
-    }
-
-    /// Once a fleet is moving, its sessions end in this cluster all the time.
-    fn require_copies(&self, from: &Queues, to: &Queues, stored: &Schedules) -> Result<()> {
-        let may_be_missing =
-            |key: &Key, it: &Queue| mqtt::is_session(&key.1) && stored.takes_turns(key, it);
-        let missing = queues::movable(from).filter(|it| !to.contains_key(it.0));
-        if let count @ 1.. = missing.filter(|it| may_be_missing(it.0, it.1)).count() {
-            self.say(&format!(
-                "warning: {count} MQTT sessions of the source have ended in this cluster, or are \
-                 newer than the migration; to copy them, run `warren migrate definitions`"
-            ));
-        }
-        queues::require_copies(from, to, may_be_missing)
     }
 
     /// Ends the other direction, and creates the permanent shovels.

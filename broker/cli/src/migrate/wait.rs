@@ -30,7 +30,7 @@ impl Migration {
     pub(super) async fn await_empty(&self, goal: &Goal, timeout_seconds: u64) -> Option<Readings> {
         let (began, mut progress) = (Instant::now(), Progress::counting("moved", "messages"));
         let (mut watch, mut readings) = (Watch::new(goal), Readings::default());
-        let (mut first_total, mut last_notice) = (None, None);
+        let (mut total, mut last_notice) = (u64::MAX, None);
         let timeout = Duration::from_secs(timeout_seconds);
         loop {
             let now = began.elapsed();
@@ -53,7 +53,7 @@ impl Migration {
             let moved: u64 = survey.moved.values().sum();
             let small = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
             // The origin's length is some seconds old, so it can include moved messages.
-            let total = *first_total.get_or_insert(moved + survey.remaining);
+            total = total.min(moved + survey.remaining);
             if goal.schedules.is_empty() {
                 progress.set(small(moved), small(total.max(moved)));
             }
@@ -93,7 +93,7 @@ impl Migration {
         let is_busy = readings
             .shovels
             .values()
-            .any(|it| progress::unmoved(it) > 0);
+            .any(|it| progress::unmoved(it) > 0 && !progress::lacks_destination(&it.error));
         let now = began.elapsed();
         if !watch.is_reading_due(now, is_busy) {
             return Ok(false);
@@ -138,10 +138,14 @@ impl Migration {
         };
         let mut queues = self.queues(direction).await?;
         queues::select_streams(&mut queues, |it| shovels.contains_key(it));
-        if direction == Direction::In && queues.keys().any(|it| mqtt::is_for_qos_0(&it.1)) {
-            mqtt::exclude_resumed(&mut queues, &self.local.queues().await?);
-        }
         let takes_turns = |key: &Key, it: &Queue| goal.schedules.takes_turns(key, it);
+        if direction == Direction::In && queues.keys().any(|it| mqtt::is_session(&it.1)) {
+            let to = self.local.queues().await?;
+            mqtt::exclude_resumed(&mut queues, &to);
+            mqtt::leave_behind(&mut queues, |key, it| {
+                to.contains_key(key) && (shovels.contains_key(key) || takes_turns(key, it))
+            });
+        }
         // Statistics are seconds old. Counting all queues is slow, so it only confirms the end.
         let seems_empty = queues::movable(&queues)
             .all(|(key, it)| !takes_turns(key, it) || it.messages == Some(0));

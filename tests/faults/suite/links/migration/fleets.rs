@@ -141,6 +141,36 @@ pub(crate) fn late_subscription_is_copied_until_its_client_switches_and_is_then_
     run("finish --quiet-period 1 --accept-mqtt-losses", 0).map(drop)
 }
 
+pub(crate) fn clean_start_does_not_delay_the_migration_of_other_sessions(
+    context: &Context,
+    runtime: &Runtime,
+) -> Result<()> {
+    let (old, old_running) = start(context, "migrate-clean-old")?;
+    let (new, running) = start(context, "migrate-clean-new")?;
+    let source = Site::of(runtime, &old, "%2F")?;
+    for session in 0..3 {
+        let mut device = connect(&old_running, &Login::persistent(&format!("d{session}")))?;
+        device.subscribe("commands", QoS::AtLeastOnce)?;
+        device.disconnect()?;
+    }
+    source.publish("amq.topic", "commands", 0..MESSAGES)?;
+    let (http, amqp) = (old.address("http"), old.address("amqp"));
+    let run = |words, code| migrate(&new, (&http, &amqp), words, code);
+    run("definitions", 0)?;
+    connect(&running, &Login::clean("d0"))?.disconnect()?;
+    run("move", 0)?;
+    connect(&running, &Login::clean("d1"))?.disconnect()?;
+
+    let report = run("finish --quiet-period 1", 3)?;
+    let loss = "messages stay at the source for 1 MQTT sessions";
+    ensure!(report.contains(loss), "{report}");
+    let words = "finish --quiet-period 1 --accept-unverified --accept-mqtt-losses";
+    ensure!(run(words, 0)?.contains("1 of 2 queues were verified"));
+    ensure!(length(&source, 0)? == MESSAGES);
+    ensure!(length(&Site::of(runtime, &new, "%2F")?, 2)? == MESSAGES);
+    Ok(())
+}
+
 pub(crate) fn retained_messages_reach_connected_subscribers_and_are_not_moved_back(
     context: &Context,
     runtime: &Runtime,
