@@ -14,7 +14,9 @@ use super::subscriptions::{Subscription, binding_key};
 use super::{MqttOptions, keys};
 use crate::auth::access::{Access, Resource};
 use crate::auth::need::{Need, OwnedNeed};
-use crate::definitions::mqtt::{client_of, client_of_clean_queue, is_session_name, session_queue};
+use crate::definitions::mqtt::{
+    addressed_client, client_of_clean_queue, is_session_name, session_queue,
+};
 use crate::definitions::{DestinationKind, QueueKind};
 use crate::glob;
 use crate::message::MessageParts;
@@ -100,6 +102,20 @@ pub fn persistent_queue<'a>(vhost: &'a Vhost, client_id: &[u8]) -> Option<&'a Ar
     queue.filter(|it| can_hold_session(it))
 }
 
+/// RabbitMQ's queue for the subscriptions at QoS 0, which exists until its client connects.
+fn second_queue<'a>(vhost: &'a Vhost, client_id: &[u8]) -> Option<&'a Arc<Queue>> {
+    let mut name = session_queue(client_id);
+    *name.last_mut()? = b'0';
+    vhost.queue(&name).filter(|it| can_hold_session(it))
+}
+
+/// The queues that the client's next connection would resume. The queue for QoS 1 comes last.
+#[must_use]
+pub fn resumable_queues<'a>(vhost: &'a Vhost, client_id: &[u8]) -> Vec<&'a Arc<Queue>> {
+    let second = second_queue(vhost, client_id).into_iter();
+    second.chain(persistent_queue(vhost, client_id)).collect()
+}
+
 fn can_hold_session(queue: &Queue) -> bool {
     queue.is_kept() && queue.row.kind != QueueKind::Stream
 }
@@ -116,7 +132,7 @@ pub fn queue_of<'a>(topology: &'a Topology, session: &SessionSummary) -> Option<
     }
 }
 
-/// The ids of the clients that have a [`persistent_queue`] and are not `is_known`, ascending.
+/// The ids of the clients that have [`resumable_queues`] which are not `is_known`, ascending.
 #[must_use]
 pub fn clients_with_queue(
     topology: &Topology,
@@ -136,7 +152,7 @@ pub fn clients_with_queue(
     };
     let mut lowest = Lowest::new(range);
     for queue in queues {
-        if let Some(id) = client_of(&queue.name)
+        if let Some((id, _)) = addressed_client(&queue.name)
             && lowest.admits(id)
             && queue.vhost == *vhost.name()
             && can_hold_session(queue)
@@ -178,7 +194,8 @@ pub fn subscribers(
 }
 
 fn client_in_name<'a>(vhost: &Vhost, queue: &'a [u8]) -> Option<&'a [u8]> {
-    match (client_of(queue), client_of_clean_queue(queue)) {
+    let addressed = addressed_client(queue).map(|it| it.0);
+    match (addressed, client_of_clean_queue(queue)) {
         (Some(_), Some(clean)) if vhost.queue(queue)?.row.is_exclusive() => Some(clean),
         (persistent, clean) => persistent.or(clean),
     }
@@ -204,20 +221,29 @@ fn overlap(a: &[u8], b: &[u8], separator: u8, any: &[u8]) -> bool {
     }
 }
 
-/// The subscriptions that a session's queue records, ordered by filter.
+/// The subscriptions of a session's queue and of its imported queue for QoS 0, ordered by filter.
 #[must_use]
 pub fn subscriptions(
     vhost: &Vhost,
     queue: &Queue,
     options: &MqttOptions,
 ) -> Vec<ListedSubscription> {
-    let mut bindings =
-        Vec::from_iter(vhost.bindings_of_destination(DestinationKind::Queue, &queue.name));
-    // An interrupted change of options leaves two bindings, of which the newer one applies.
-    bindings.sort_by_key(|it| it.version);
-    let bound = bindings.iter();
-    let bound = bound.filter_map(|it| Subscription::from_binding(it, queue, options));
-    let newest = BTreeMap::from_iter(bound.map(|it| (it.filter, (it.options, it.id))));
+    let second = addressed_client(&queue.name).and_then(|it| second_queue(vhost, it.0));
+    let mut newest = BTreeMap::new();
+    for source in second.map(Arc::as_ref).into_iter().chain([queue]) {
+        let is_second = second.is_some_and(|it| it.id() == source.id());
+        let mut bindings =
+            Vec::from_iter(vhost.bindings_of_destination(DestinationKind::Queue, &source.name));
+        // An interrupted change of options leaves two bindings, of which the newer one applies.
+        bindings.sort_by_key(|it| it.version);
+        let bound = bindings.iter();
+        for mut it in bound.filter_map(|it| Subscription::from_binding(it, source, options)) {
+            if is_second {
+                it.options.qos = QoS::AtMostOnce;
+            }
+            newest.insert(it.filter, (it.options, it.id));
+        }
+    }
     let listed = newest
         .into_iter()
         .map(|(filter, (options, id))| ListedSubscription {

@@ -66,8 +66,13 @@ impl Devices {
 
     fn queue_of(&self, found: &Found) -> Option<Arc<Queue>> {
         match &found.stored {
-            Some(session) => inspect::queue_of(&self.broker.topology(), session).cloned(),
-            None => inspect::persistent_queue(&self.vhost, &found.client_id).cloned(),
+            Some(session) if session.queue.is_some() || found.is_connected() => {
+                inspect::queue_of(&self.broker.topology(), session).cloned()
+            }
+            _ => {
+                let mut queues = inspect::resumable_queues(&self.vhost, &found.client_id);
+                queues.pop().cloned()
+            }
         }
     }
 

@@ -8,6 +8,7 @@ use tonic::Status;
 use warren_broker_core::auth::access::{Access, Resource};
 use warren_broker_core::auth::need::Need;
 use warren_broker_core::definitions::mqtt::{StoreName, session_queue};
+use warren_broker_core::mqtt::inspect;
 use warren_broker_core::operations::{Actor, Operation};
 use warren_broker_core::shard::mqtt::{EndReason, MqttReply, MqttRequest, SessionSummary};
 use warren_cluster::task::BoxFuture;
@@ -51,9 +52,16 @@ impl Devices {
             self.begin("end", client_id).await?;
             let found = self.find_one(client_id).await?;
             let was_connected = found.is_connected();
-            match found.stored {
-                Some(session) => self.evict(session, true).await?,
-                None => self.delete_queue(client_id).await?,
+            // The store deletes only the session's own queue. Imported queues are deleted first,
+            // because a disconnected client would resume them.
+            let own = found.stored.as_ref().and_then(|it| it.queue);
+            for queue in inspect::resumable_queues(&self.vhost, &found.client_id) {
+                if Some(queue.id()) != own {
+                    self.delete_queue(queue.name.to_vec()).await?;
+                }
+            }
+            if let Some(session) = found.stored {
+                self.evict(session, true).await?;
             }
             metrics::counter!(ENDED).increment(1);
             Ok(was_connected)
@@ -92,9 +100,9 @@ impl Devices {
         }
     }
 
-    async fn delete_queue(&self, client_id: &str) -> Result<(), Status> {
+    async fn delete_queue(&self, name: Vec<u8>) -> Result<(), Status> {
         let delete = Operation::DeleteQueue {
-            name: session_queue(client_id.as_bytes()),
+            name,
             if_unused: false,
             if_empty: false,
         };

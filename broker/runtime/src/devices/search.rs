@@ -167,7 +167,8 @@ impl Devices {
         let mut stored = BTreeMap::from_iter(stored.map(|it| (it.client_id.clone(), it)));
         let found = ids.iter().filter_map(|id| match stored.remove(id) {
             Some(session) => Some(Found::of(session)),
-            None => inspect::persistent_queue(&self.vhost, id).map(|_| imported(id.clone())),
+            None if inspect::resumable_queues(&self.vhost, id).is_empty() => None,
+            None => Some(imported(id.clone())),
         });
         Ok(found.collect())
     }
@@ -217,6 +218,11 @@ impl Devices {
             }
             let sessions = merge.take();
             known.extend(sessions.iter().filter_map(|it| it.queue));
+            // An import can add queues to a session that has none.
+            for session in sessions.iter().filter(|it| it.queue.is_none()) {
+                let queues = inspect::resumable_queues(&self.vhost, &session.client_id);
+                known.extend(queues.into_iter().map(|it| it.id()));
+            }
             let found = sessions.into_iter().map(Found::of);
             page.found.extend(found.filter(|it| criteria.has_state(it)));
             page.next = merge.read_to();

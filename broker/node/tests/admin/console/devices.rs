@@ -129,6 +129,37 @@ async fn connected_offline_and_imported_sessions_are_found_by_id_state_and_topic
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn imported_queues_are_listed_and_ended_with_their_session() {
+    let site = Site::start().await;
+    let api = &site.api;
+    let early = site.connect("early", GUEST, None).await;
+    let (mut queues, mut bindings) = (Vec::new(), Vec::new());
+    for (id, qos) in [("both", 0), ("both", 1), ("early", 1), ("zero", 0)] {
+        let name = format!("mqtt-subscription-{id}qos{qos}");
+        queues.push(queue(&name, &json!({})));
+        bindings.push(json!({
+            "source": "amq.topic", "destination": name, "destination_type": "queue",
+            "routing_key": format!("level{qos}"), "arguments": {},
+        }));
+    }
+    let file = json!({ "queues": queues, "bindings": bindings });
+    api.ok("POST imports?vhost=%2F", file).await;
+    assert_eq!(api.client_ids("connected=false").await, ["both", "zero"]);
+    assert_eq!(api.client_ids("topic=level0").await, ["both", "zero"]);
+    let both = api.mqtt("clients/both").await;
+    let subscriptions = lines(&both["subscriptions"], "filter qos");
+    assert_eq!(subscriptions, ["level0 0", "level1 1"]);
+
+    for id in ["both", "early", "zero"] {
+        let request = format!("DELETE mqtt/%2F/clients/{id}");
+        assert_eq!(api.status(&request).await, 204);
+        assert!(!site.connect(id, GUEST, None).await.has_session, "{id}");
+    }
+    assert_eq!(early.closed_with().await, ADMINISTRATIVE_ACTION);
+    site.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn disconnect_publishes_the_will_and_keeps_the_session_until_it_is_ended() {
     let site = Site::start().await;
     let api = &site.api;
