@@ -163,7 +163,9 @@ class Switch:
     def require_running_shovels(self) -> None:
         for shovel in self.shovels():
             # A clean start deletes the queue of an MQTT session, and `finish` reports what that loses.
-            if shovel["name"].startswith("migrate:mqtt-subscription-") and "NOT_FOUND - no queue" in (shovel["error"] or ""):
+            if shovel["name"].startswith("migrate:mqtt-subscription-") and "NOT_FOUND - no queue" in (
+                shovel["error"] or ""
+            ):
                 continue
             # A blocked shovel has a full destination, which the consumers will empty.
             require(shovel["state"] in ("running", "blocked"), f"{shovel['name']}: {shovel['error'] or 'starting'}")
