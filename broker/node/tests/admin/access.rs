@@ -328,6 +328,7 @@ async fn administrators_see_health_and_services() {
         "warren.admin.v1.Diagnostics",
         "warren.admin.v1.Links",
         "warren.admin.v1.Messages",
+        "warren.admin.v1.Mqtt",
         "warren.admin.v1.Parameters",
         "warren.admin.v1.Policies",
         "warren.admin.v1.Queues",
