@@ -27,7 +27,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::{Mutex, OwnedSemaphorePermit};
 use tokio::time::timeout;
 use tonic::Status;
 use warren_api::admin_v1 as proto;
@@ -73,6 +73,19 @@ pub fn serve(broker: &Arc<Broker>, cluster: &Cluster) {
     retained::register_metrics();
 }
 
+/// Lets the thread serve connections between any two queries of a call.
+///
+/// A local leader answers on the caller's thread, so a search would otherwise never have to wait.
+#[derive(Default)]
+struct Turns(Mutex<()>);
+
+impl Turns {
+    async fn wait(&self) {
+        let _turn = self.0.lock().await;
+        tokio::task::yield_now().await;
+    }
+}
+
 /// One call's access to a vhost. The `vhost` fields of requests are ignored.
 pub struct Devices {
     broker: Arc<Broker>,
@@ -80,6 +93,7 @@ pub struct Devices {
     /// The definitions at the start of the call.
     topology: Arc<Topology>,
     vhost: Arc<Vhost>,
+    turns: Turns,
 }
 
 impl Devices {
@@ -97,6 +111,7 @@ impl Devices {
             caller,
             topology,
             vhost,
+            turns: Turns::default(),
         })
     }
 
@@ -140,6 +155,7 @@ impl Devices {
     }
 
     async fn query(&self, store: &Queue, query: Query) -> Result<Listing, Status> {
+        self.turns.wait().await;
         match request(&self.broker, store, MqttRequest::Inspect(query)).await {
             Some(MqttReply::Listing(listing)) => Ok(listing),
             _ => Err(unavailable(store)),
@@ -231,4 +247,31 @@ fn filter(field: &str, value: &str) -> Result<Bytes, Status> {
 
 fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::task::{Context, Waker};
+
+    use futures_util::future::join_all;
+
+    use super::*;
+
+    #[test]
+    fn concurrent_queries_of_a_call_start_in_separate_polls() {
+        let (turns, started) = (Turns::default(), Cell::new(0));
+        let request = || async {
+            turns.wait().await;
+            started.set(started.get() + 1);
+        };
+        let mut all = std::pin::pin!(join_all([request(), request(), request()]));
+        for expected in 0..=3 {
+            let polled = all.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+            assert_eq!(
+                (started.get(), polled.is_ready()),
+                (expected, expected == 3)
+            );
+        }
+    }
 }
