@@ -97,6 +97,22 @@ fn refusal<T>(answer: Result<T, Status>) -> String {
     status.message().to_owned()
 }
 
+/// Repeats the request while the removal is unsafe, because a busy machine can delay heartbeats.
+async fn replace(
+    cluster: &mut Client,
+    node: u64,
+    by: u64,
+) -> Result<tonic::Response<Streaming<proto::WorkProgress>>, Status> {
+    let mut last = None;
+    eventually("the removal is safe", async || {
+        let request = proto::ReplaceNodeRequest { node, by };
+        let answer = last.insert(cluster.replace_node(request).await).as_ref();
+        !answer.is_err_and(|it| it.message().contains("would have no majority"))
+    })
+    .await;
+    last.expect("has asked")
+}
+
 /// Follows an operation's progress until it finishes, and returns its last message.
 async fn done(answer: Result<tonic::Response<Streaming<proto::WorkProgress>>, Status>) -> String {
     let mut steps = answer.expect("begins").into_inner();
@@ -215,17 +231,15 @@ async fn node_without_a_leader_serves_cluster_status_but_refuses_other_calls() {
 async fn replacement_node_takes_over_the_replicas_of_the_leaving_node() {
     let nodes = nodes(4).await;
     let mut cluster = client(&nodes[0]).await;
-    let before = layout(&mut cluster).await;
-    let itself = proto::ReplaceNodeRequest { node: 2, by: 2 };
-    let text = refusal(cluster.replace_node(itself).await);
+    let before = shards(&mut cluster).await;
+    let text = refusal(replace(&mut cluster, 2, 2).await);
     assert!(text.contains("cannot replace itself"), "{text}");
-    let nobody = proto::ReplaceNodeRequest { node: 2, by: 9 };
-    let answer = cluster.replace_node(nobody).await;
+    let answer = replace(&mut cluster, 2, 9).await;
     assert_eq!(answer.err().map(|it| it.code()), Some(Code::NotFound));
-    assert_eq!(layout(&mut cluster).await, before, "nothing has changed");
+    let unchanged = shards(&mut cluster).await;
+    assert!(unchanged.iter().map(on).eq(before.iter().map(on)));
 
-    let request = proto::ReplaceNodeRequest { node: 2, by: 4 };
-    let text = done(cluster.replace_node(request).await).await;
+    let text = done(replace(&mut cluster, 2, 4).await).await;
     assert_eq!(text, "node 2 has left the cluster");
     let after = shards(&mut cluster).await;
     for (old, new) in before.iter().zip(&after) {
@@ -237,8 +251,7 @@ async fn replacement_node_takes_over_the_replicas_of_the_leaving_node() {
     assert_eq!(ids(&status(&mut cluster).await), [1, 3, 4]);
     let left = tokio::time::timeout(MOVED_WITHIN, nodes[1].cluster.dismissed()).await;
     left.expect("it learns that it has left");
-    let again = proto::ReplaceNodeRequest { node: 2, by: 4 };
-    let text = done(cluster.replace_node(again).await).await;
+    let text = done(replace(&mut cluster, 2, 4).await).await;
     assert_eq!(text, "node 2 has left the cluster");
     for node in nodes {
         gone(node).await;

@@ -51,8 +51,10 @@ impl RiskCause {
     /// A clause such as "the disk of n3 is full".
     #[must_use]
     pub fn describe(self, directory: &Directory) -> String {
+        let is_unique = |name: &str| directory.members().filter(|it| it.1.name == name).count() < 2;
         let name = |id: NodeId| match directory.nodes.get(&id) {
-            Some(row) => row.value.name.clone(),
+            Some(row) if is_unique(&row.value.name) => row.value.name.clone(),
+            Some(row) => format!("{} (node {id})", row.value.name),
             None => format!("node {id}"),
         };
         match self {
