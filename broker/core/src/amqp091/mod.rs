@@ -180,8 +180,7 @@ impl Handler for Session {
 
     fn release(&mut self, cx: &mut StepContext<'_, '_>) {
         // The rest of a partial frame is discarded together with the other deferred input.
-        self.partial_frame
-            .take_if(|_| self.conn.has_deferred() || self.conn.is_replaying());
+        self.partial_frame.take_if(|_| self.conn.defers_rest());
         self.fail_deliveries(cx);
         self.release_channels(cx);
     }

@@ -149,16 +149,12 @@ pub(crate) trait Lifecycle: Handler {
         if std::mem::replace(&mut self.client_mut().is_released, true) {
             return;
         }
-        let is_within = self.partial_message().is_some() && !self.client().has_deferred();
         self.client_mut().end_attempt();
         self.release(cx);
         let client = self.client_mut();
         client.release_consumers(cx);
         client.buffered.release();
         client.discard_deferred();
-        if is_within {
-            client.lose_framing();
-        }
         announce_close(self, cx);
         let client = self.client_mut();
         if std::mem::take(&mut client.is_counted) {

@@ -107,8 +107,6 @@ pub(super) struct ReadAhead {
     has_overtaken: bool,
     /// This empty state stands in for the real one while the protocol reads deferred packets.
     is_placeholder: bool,
-    /// The release has freed a partial message, so the unconsumed input begins within a packet.
-    has_lost_framing: bool,
 }
 
 impl ReadAhead {
@@ -189,6 +187,11 @@ impl<P> Client<P> {
         self.read_ahead_is(|it| it.is_placeholder)
     }
 
+    /// Whether the rest of a partly consumed packet is deferred, and not in the driver's input.
+    pub(crate) fn defers_rest(&self) -> bool {
+        self.has_deferred() || self.is_replaying()
+    }
+
     /// Whether the next packet is the one for which the protocol has returned [`Ahead::Retry`].
     pub(crate) fn is_retrying_ahead(&self) -> bool {
         self.read_ahead_is(|it| it.is_retrying)
@@ -212,14 +215,6 @@ impl<P> Client<P> {
         if let Some(state) = self.read_ahead.take_if(|it| !it.is_placeholder) {
             self.count_unhandled(state.unconfirmed.len() as u64);
         }
-    }
-
-    pub(super) fn lose_framing(&mut self) {
-        self.read_ahead.get_or_insert_default().has_lost_framing = true;
-    }
-
-    pub(super) fn has_lost_framing(&self) -> bool {
-        self.read_ahead_is(|it| it.has_lost_framing)
     }
 
     /// Counts messages without a confirm that still waited when their connection ended.
@@ -276,9 +271,7 @@ pub(super) fn end_step(session: &mut impl Handler, now: Instant) {
     let waits = publishes_wait(session) && session.client().is_open();
     let client = session.client_mut();
     if !waits {
-        client
-            .read_ahead
-            .take_if(|it| !it.has_work() && !it.has_lost_framing);
+        client.read_ahead.take_if(|it| !it.has_work());
     } else if client.read_ahead.is_none() {
         let millis = match client.endpoint.is_blocked() {
             true => BLOCKED_MILLIS,

@@ -248,7 +248,7 @@ impl<H: Handler> ClientSession for H {
     }
 
     fn discard_input(&mut self, input: &[u8]) {
-        if self.is_admitted() && !self.client().has_lost_framing() {
+        if self.is_admitted() {
             let count = self.count_unconfirmed(input);
             self.client_mut().count_unhandled(count);
         }

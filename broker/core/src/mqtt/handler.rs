@@ -245,7 +245,8 @@ impl Handler for MqttSession {
         // This cancels the will of a user that was deleted.
         _ = self.recheck_will(cx);
         self.give_up_session(cx);
-        (self.handshake, self.partial) = (None, None);
+        self.handshake = None;
+        self.release_partial();
         (self.reconciliation, self.retained) = (None, None);
         self.channel.release(&mut self.client, cx);
         self.delete_empty_groups(cx);

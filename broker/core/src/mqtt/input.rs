@@ -96,6 +96,16 @@ impl MqttSession {
         handled
     }
 
+    /// Frees a partial packet, but keeps what [`Self::unconfirmed_messages`] needs to skip its rest.
+    pub(super) fn release_partial(&mut self) {
+        self.partial.take_if(|_| self.client.defers_rest());
+        if let Some(partial) = &mut self.partial {
+            let flags = BytesMut::from(partial.bytes.get(..1).unwrap_or_default());
+            partial.header.size -= partial.bytes.len() - flags.len();
+            partial.bytes = flags;
+        }
+    }
+
     /// Counts the PUBLISH packets at QoS 0.
     pub(super) fn unconfirmed_messages(&self, mut input: &[u8]) -> u64 {
         let mut partial = self

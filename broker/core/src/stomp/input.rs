@@ -25,6 +25,13 @@ pub(super) struct PartialFrame {
     content_length: Option<usize>,
 }
 
+impl PartialFrame {
+    /// `None` if a null byte ends the body.
+    fn missing_bytes(&self) -> Option<usize> {
+        Some(self.content_length? - (self.bytes.len() - self.head_bytes))
+    }
+}
+
 /// A complete frame.
 pub(super) struct Frame<'a> {
     pub(super) head: Head<'a>,
@@ -199,6 +206,15 @@ impl StompSession {
         })
     }
 
+    /// Frees a partial frame, but keeps what [`Self::unconfirmed_messages`] needs to skip its rest.
+    pub(super) fn release_partial(&mut self) {
+        self.partial.take_if(|_| self.client.defers_rest());
+        if let Some(partial) = &mut self.partial {
+            partial.content_length = partial.missing_bytes();
+            partial.bytes = BytesMut::from(&partial.bytes[..partial.head_bytes]);
+        }
+    }
+
     /// Counts the `SEND` frames that have neither a receipt nor a transaction.
     pub(super) fn unconfirmed_messages(&self, mut input: &[u8]) -> u64 {
         let mut partial = self
@@ -206,16 +222,15 @@ impl StompSession {
             .as_ref()
             .filter(|_| !self.client.has_deferred());
         let next = || {
-            let (head, body, received) = if let Some(it) = partial.take() {
+            let (head, body, missing) = if let Some(it) = partial.take() {
                 let head = Head::parse(&it.bytes, self.version).ok()??;
-                (head, input, it.bytes.len() - it.head_bytes)
+                (head, input, it.missing_bytes())
             } else {
                 let frame = &input[stomp::heartbeat_bytes(input)..];
                 let head = Head::parse(frame, self.version).ok()??;
-                let body = &frame[head.bytes..];
-                (head, body, 0)
+                let (body, missing) = (&frame[head.bytes..], head.content_length);
+                (head, body, missing)
             };
-            let missing = head.content_length.map(|it| it - received);
             input = &body[stomp::body_end(body, missing).ok()?? + 1..];
             let is_plain = head.get("receipt").is_none() && head.get("transaction").is_none();
             Some(u64::from(head.command == "SEND" && is_plain))

@@ -239,7 +239,8 @@ impl Handler for StompSession {
     }
 
     fn release(&mut self, cx: &mut StepContext<'_, '_>) {
-        (self.wait, self.partial) = (None, None);
+        self.wait = None;
+        self.release_partial();
         self.subscriptions.clear();
         self.detaching.clear();
         self.fail_deliveries(cx);

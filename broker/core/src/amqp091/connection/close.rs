@@ -9,12 +9,14 @@ use warren_protocol::frame::Frame;
 use warren_protocol::methods::{ChannelClose, ConnectionClose, ConnectionCloseOk};
 use warren_protocol::{FrameKind, Method, ReplyCode, ShortStr, reply_text};
 
+use super::flow::publishes;
 use crate::amqp091::Session;
 use crate::amqp091::channel::Mode;
 use crate::amqp091::channel::table::ChannelSlot;
 use crate::amqp091::fault::{Fault, unexpected_method};
 use crate::amqp091::publish::PUBLISH;
 use crate::client::{Lifecycle as _, Phase};
+use crate::discards::Discard;
 use crate::endpoint::context::StepContext;
 use crate::endpoint::rejections::Rejection;
 use crate::exception::Scope;
@@ -39,8 +41,7 @@ impl Session {
     fn fail_channel(&mut self, number: u16, fault: &Fault, cx: &mut StepContext<'_, '_>) {
         let mut counts_losses = false;
         if let Some(channel) = self.channels.open_mut(number) {
-            counts_losses = matches!(channel.mode, Mode::Plain)
-                && (self.conn.has_deferred() || self.conn.is_replaying());
+            counts_losses = matches!(channel.mode, Mode::Plain) && self.conn.defers_rest();
             channel.release(&mut self.conn, cx);
         }
         let text = reply_text(fault.exception.code, &fault.exception.text);
@@ -66,7 +67,10 @@ impl Session {
             Phase::Handshake(_) | Phase::Open | Phase::Draining { .. } => {}
         }
         self.conn.notify_blocked();
-        self.release_all(cx);
+        match self.is_stalled() || self.conn.defers_rest() {
+            true => self.release_blocked(cx),
+            false => self.release_all(cx),
+        }
         let text = reply_text(fault.exception.code, &fault.exception.text);
         let close = ConnectionClose {
             reply_code: fault.exception.code.code(),
@@ -81,6 +85,25 @@ impl Session {
             deadline,
             discards_input,
         };
+    }
+
+    /// Releases the session, and counts the messages without confirms that flow control has left
+    /// unread. They arrive while the server waits for connection.close-ok.
+    fn release_blocked(&mut self, cx: &mut StepContext<'_, '_>) {
+        let (all, mut numbers) = (self.channels.iter(), Vec::new());
+        for channel in all.filter(|it| matches!(it.mode, Mode::Plain)) {
+            numbers.push(channel.number);
+            // The channel counts a message that has begun if its rest is held or deferred.
+            if channel.content.is_some() && channel.held.is_empty() && !self.conn.has_deferred() {
+                self.conn.endpoint.counters().discards[Discard::PublishFailed] += 1;
+            }
+        }
+        self.release_all(cx);
+        for number in numbers {
+            let counts_losses = true;
+            self.channels
+                .set(number, ChannelSlot::Closing { counts_losses });
+        }
     }
 
     /// Answers the client's connection.close, and leaves it to the client to close the socket.
@@ -132,7 +155,19 @@ impl Session {
 
     /// Handles a frame that arrives after the server has sent connection.close.
     pub(crate) fn closing_frame(&mut self, frame: &Frame<'_>) {
-        if frame.channel != 0 || frame.kind != FrameKind::Method {
+        if frame.kind != FrameKind::Method {
+            return;
+        }
+        if frame.channel != 0 {
+            let slot = self.channels.get_mut(frame.channel);
+            let is_counted = matches!(
+                slot,
+                Some(ChannelSlot::Closing {
+                    counts_losses: true
+                })
+            );
+            let is_lost = is_counted && publishes(frame);
+            self.conn.endpoint.counters().discards[Discard::PublishFailed] += u64::from(is_lost);
             return;
         }
         match Method::parse(frame.payload) {

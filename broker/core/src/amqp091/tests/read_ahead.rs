@@ -94,7 +94,8 @@ fn unread_messages_without_confirms_are_counted_once_wherever_the_alarm_begins()
     let plain = publish_frames(1, "", "q2", Properties::EMPTY, &[0; 5000]);
     let confirmed = publish_frames(2, "", "q2", Properties::EMPTY, b"x");
     let input = [&plain[..], &confirmed, &plain, &plain].concat();
-    for (before, wait_ms) in [(0, 0), (30, 0), (3000, 0), (0, 250), (3000, 250)] {
+    let cases = [(0, 0), (30, 0), (3000, 0), (0, 250), (3000, 250)].into_iter();
+    for ((before, wait_ms), is_closed) in cases.flat_map(|it| [(it, false), (it, true)]) {
         let mut world = World::new();
         let client = world.connect();
         world.send(client, 2, ChannelOpen);
@@ -104,11 +105,15 @@ fn unread_messages_without_confirms_are_counted_once_wherever_the_alarm_begins()
         world.bytes(client, &input[before..]);
         world.wait_ms(wait_ms);
         world.bytes(client, &[]);
+        if is_closed {
+            force_close(&mut world, client);
+            world.bytes(client, &[]);
+        }
         let unread = &input[input.len() - world.unread(client)..];
         world.session(client).discard_input(unread);
         world.disconnect(client);
-        let discards = world.session(client).take_counters().discards;
-        assert_eq!(discards[Discard::PublishFailed], 3, "{before} {wait_ms}");
+        let counted = world.session(client).take_counters().discards[Discard::PublishFailed];
+        assert_eq!(counted, 3, "{before} {wait_ms} {is_closed}");
     }
 }
 

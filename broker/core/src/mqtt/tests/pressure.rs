@@ -95,13 +95,8 @@ fn takeover_publishes_a_message_that_an_acknowledgement_has_overtaken() {
 }
 
 #[test]
-fn unread_messages_at_qos_0_are_counted_unless_a_takeover_has_freed_a_partial_packet() {
-    for (size, is_taken_over, counted) in [
-        (1, false, 2),
-        (1, true, 2),
-        (100_000, false, 2),
-        (100_000, true, 0),
-    ] {
+fn unread_messages_at_qos_0_are_counted_also_after_a_takeover() {
+    for (size, is_taken_over) in [(1, false), (1, true), (100_000, false), (100_000, true)] {
         let mut rig = Rig::new();
         let client = rig.connect(clean(V311, "c"));
         rig.world
@@ -118,7 +113,7 @@ fn unread_messages_at_qos_0_are_counted_unless_a_takeover_has_freed_a_partial_pa
         let unread = &input[input.len() - rig.world.unread(client)..];
         rig.world.session(client).discard_input(unread);
         let discards = rig.world.session(client).take_counters().discards;
-        assert_eq!(discards[Discard::AtMostOnce], counted);
+        assert_eq!(discards[Discard::AtMostOnce], 2);
     }
 }
 
