@@ -389,6 +389,8 @@ impl Broker {
         input: impl FnOnce(SessionId, Token) -> Input,
         within: Duration,
     ) -> Option<Reply> {
+        // A local leader answers at once, so a loop of queries would keep connections waiting.
+        tokio::task::yield_now().await;
         let (mut work, (token, mut responses)) = (Work::default(), self.operations.open());
         let _closing = Closing(&self.operations, token);
         work.request(shard, input(SessionId::of_node(self.home().node), token));
