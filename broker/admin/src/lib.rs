@@ -51,6 +51,11 @@ pub use self::open_calls::with_deadline;
 const MESSAGE_BYTES_LIMIT: usize = 256 << 10;
 const CHUNK_BYTES_LIMIT: usize = 2 << 20;
 
+/// The size limit of a request that carries a message's body.
+fn limit_with_body(broker: &Broker) -> usize {
+    broker.config().max_message_size as usize + MESSAGE_BYTES_LIMIT
+}
+
 const SERVICES: [&str; 15] = [
     proto::administrators_server::SERVICE_NAME,
     proto::audit_server::SERVICE_NAME,

@@ -25,7 +25,7 @@ pub(super) struct Service {
 
 /// The service accepts requests with a message body of up to `max_message_size`.
 pub(super) fn server(broker: &Arc<Broker>) -> MessagesServer<Service> {
-    let limit = broker.config().max_message_size as usize + super::MESSAGE_BYTES_LIMIT;
+    let limit = super::limit_with_body(broker);
     let broker = Arc::clone(broker);
     MessagesServer::new(Service { broker }).max_decoding_message_size(limit)
 }

@@ -19,7 +19,7 @@ pub(super) struct Service {
 
 /// An imported retained message can have a body of up to `max_message_size`.
 pub(super) fn server(broker: &Arc<Broker>) -> MqttServer<Service> {
-    let limit = broker.config().max_message_size as usize + super::MESSAGE_BYTES_LIMIT;
+    let limit = super::limit_with_body(broker);
     let broker = Arc::clone(broker);
     MqttServer::new(Service { broker }).max_decoding_message_size(limit)
 }
