@@ -148,7 +148,9 @@ impl Backup for Service {
             links: links_to_restore(wanted.without_links, wanted.links_only)?,
         };
         let backups = self.backups.allowing_unencrypted(wanted.allow_unencrypted);
-        let definitions = definitions_to_restore(&backups, &name, &selection, options).await?;
+        let definitions =
+            definitions_to_restore(&backups, &name, &selection, options, wanted.resubscribe)
+                .await?;
         tracing::info!(backup = name, dry_run, prune, %who, "restore");
         let broker = Arc::clone(&self.broker);
         Ok(Response::new(imported(

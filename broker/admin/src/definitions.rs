@@ -28,6 +28,7 @@ use warren_api::admin_v1::{diff_request, export_response, import_request};
 use warren_runtime::audit::{self, Event};
 use warren_runtime::broker::Broker;
 use warren_runtime::definitions::export;
+use warren_runtime::devices::{Origin, mark_sessions_in_use};
 use warren_runtime::exclusive_job::{ExclusiveJob, Held};
 use warren_runtime::import::{ImportOptions, bytes_limit, import};
 use warren_runtime::session_expiries;
@@ -149,10 +150,13 @@ impl Served for Service {
             },
         )
         .await?;
-        let definitions = parsed(file, options.vhost).await?;
+        let mut definitions = parsed(file, options.vhost).await?;
         if options.strict {
             let checked = definitions.check();
             checked.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        }
+        if options.keep_sessions_in_use {
+            mark_sessions_in_use(&self.broker, &mut definitions, Origin::OldCluster).await;
         }
         tracing::info!(
             objects = definitions.len(),

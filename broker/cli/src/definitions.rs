@@ -104,6 +104,7 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<i32> {
                     prune,
                     strict,
                     vhost: vhost.unwrap_or_default(),
+                    keep_sessions_in_use: false,
                 };
                 import(&target, &file, options).await
             }

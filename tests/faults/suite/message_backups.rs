@@ -37,6 +37,7 @@ pub(crate) const TESTS: crate::Tests = crate::Tests {
         stopped_node_ends_its_backup_and_deletes_the_files_at_its_next_start,
         mqtt::mqtt_sessions_and_retained_messages_survive_a_kill_and_a_restore,
         mqtt::restore_of_one_queue_keeps_the_expiry_and_the_will_of_only_its_session,
+        mqtt::restore_leaves_the_subscriptions_of_a_device_that_was_connected_since_the_backup,
         restores::links_start_only_after_a_complete_restore_and_continue_at_their_position,
         restores::restored_links_keep_their_position_and_upstream_queue_under_another_name,
         restores::links_of_several_definitions_files_start_after_the_last_file,

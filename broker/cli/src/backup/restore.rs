@@ -61,6 +61,9 @@ pub(super) struct Arguments {
     /// Restore into a queue that may still have the messages, from before or from another backup.
     #[arg(long)]
     allow_duplicates: bool,
+    /// Also restore the subscriptions of MQTT clients that have been connected since the backup.
+    #[arg(long, conflicts_with_all = ["links_only", "messages_only"])]
+    resubscribe: bool,
     /// Trust an unencrypted backup although an encryption key is configured.
     #[arg(long)]
     allow_unencrypted: bool,
@@ -84,6 +87,7 @@ impl Arguments {
             selection: self.selection(),
             without_links: self.without_links,
             links_only: self.links_only,
+            resubscribe: self.resubscribe,
             allow_unencrypted: self.allow_unencrypted,
         }
     }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
+use warren_broker_model::definitions::mqtt::{SHARED_PREFIX, is_session_name};
 
 /// The vhost and the name of a queue or an exchange.
 fn key(object: &Value, name: &str) -> (String, String) {
@@ -90,6 +91,27 @@ pub(super) fn remove_temporary_queues(file: &mut Value) -> usize {
         it["destination_type"] != "queue" || !removed.contains(&key(it, "destination"))
     });
     removed.len()
+}
+
+/// The vhost and the name of each queue of an MQTT session.
+pub(super) fn sessions(file: &mut Value) -> impl Iterator<Item = (String, String)> {
+    let queues = section(file, "queues").iter().map(|it| key(it, "name"));
+    queues.filter(|it| is_session_name(it.1.as_bytes()))
+}
+
+/// Removes the queues, exchanges and bindings of MQTT sessions and shared subscriptions.
+pub(super) fn remove_sessions(file: &mut Value) {
+    let fields = [
+        ("queues", "name"),
+        ("exchanges", "name"),
+        ("bindings", "destination"),
+    ];
+    for (list, field) in fields {
+        section(file, list).retain(|it| {
+            let name = it[field].as_str().unwrap_or_default().as_bytes();
+            !is_session_name(name) && !name.starts_with(SHARED_PREFIX)
+        });
+    }
 }
 
 #[cfg(test)]

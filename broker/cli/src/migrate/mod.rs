@@ -110,6 +110,9 @@ enum Action {
         /// Also copy shovels and federation upstreams, which start immediately.
         #[arg(long)]
         with_links: bool,
+        /// Also copy the MQTT sessions of clients that have already connected to this cluster.
+        #[arg(long)]
+        resubscribe: bool,
     },
     /// Move the messages of all durable queues, and keep moving new ones until `finish`.
     Move {
@@ -167,7 +170,17 @@ pub(crate) fn run(arguments: Arguments) -> Result<i32> {
         migration.require_two_clusters().await?;
         match &verb {
             Action::Check { limit, .. } => migration.check(limit).await,
-            Action::Definitions { with_links, .. } => migration.import(*with_links, false).await,
+            Action::Definitions {
+                with_links,
+                resubscribe,
+                ..
+            } => {
+                let options = proto::ImportOptions {
+                    keep_sessions_in_use: !resubscribe,
+                    ..Default::default()
+                };
+                migration.import(*with_links, options).await
+            }
             Action::Move { moving, streams } => {
                 migration.start(Direction::In, moving, *streams).await
             }
@@ -309,7 +322,12 @@ impl Migration {
         findings.extend(self.check_shovels(&facts.queues, limit).await?);
         drop(facts);
         // The findings come last, because the import has two lines per session.
-        let imported = self.import(false, true).await;
+        let options = proto::ImportOptions {
+            dry_run: true,
+            keep_sessions_in_use: true,
+            ..Default::default()
+        };
+        let imported = self.import(false, options).await;
         for finding in &findings {
             let label = if finding.is_obstacle {
                 "obstacle"
@@ -326,7 +344,7 @@ impl Migration {
         })
     }
 
-    async fn import(&self, with_links: bool, dry_run: bool) -> Result<i32> {
+    async fn import(&self, with_links: bool, options: proto::ImportOptions) -> Result<i32> {
         let mut file = self.source.definitions().await?;
         let exchanges = self.source.list("exchanges", EXCHANGE_COLUMNS).await?;
         let exchanges = file::missing_exchanges(&mut file, exchanges);
@@ -354,10 +372,14 @@ impl Migration {
                 ));
             }
         }
-        let options = proto::ImportOptions {
-            dry_run,
-            ..Default::default()
-        };
+        // This is the last step of a migration, which must not revive the sessions that have ended.
+        if with_links && options.keep_sessions_in_use {
+            let present = self.local.queues().await?;
+            if file::sessions(&mut file).any(|it| present.contains_key(&it)) {
+                file::remove_sessions(&mut file);
+                self.say("note: skipped the MQTT sessions, which an earlier command has copied");
+            }
+        }
         let file = Box::new(std::io::Cursor::new(file.to_string()));
         definitions::import_from(&self.target, file, options).await
     }

@@ -32,6 +32,7 @@ const OPTIONS: [(&str, Schema); 2] = [("dry_run", Boolean), ("prune", Boolean)];
 pub(super) const SELECTION: [(&str, Schema); 3] = [("vhost", Text), ("queue", Text), ("to", Text)];
 pub(super) const TRUST: [(&str, Schema); 1] = [("allow_unencrypted", Boolean)];
 const LINKS: [(&str, Schema); 2] = [("without_links", Boolean), ("links_only", Boolean)];
+const SESSIONS: [(&str, Schema); 1] = [("resubscribe", Boolean)];
 
 described! {
     struct Backups {
@@ -101,7 +102,7 @@ pub(super) fn routes() -> Vec<Route> {
             .query(&TRUST).gives(&BackupCheck::SCHEMA),
         Route::post("/api/backups/{name}/restore", Administrator,
             "Restores a backup's definitions and reports the changes", restore)
-            .query(&OPTIONS).query(&SELECTION).query(&LINKS).query(&TRUST)
+            .query(&OPTIONS).query(&SELECTION).query(&LINKS).query(&SESSIONS).query(&TRUST)
             .gives(&ImportReport::SCHEMA),
         Route::post("/api/imports", Administrator,
             "Imports a definitions file and reports the changes", import_file)
@@ -250,8 +251,9 @@ async fn restore(call: Call) -> Answer {
         audit::describe(Event::new("backup", "restore").name(name));
     }
     let _held = exclusive(&call, &call.broker.imports, "a restore")?;
-    let selected = backup::definitions_to_restore(&backups, name, &selection, options).await;
-    run(&call, selected.map_err(failed)?, options).await
+    let resubscribe = flag(&call, "resubscribe")?;
+    let selected = backup::definitions_to_restore(&backups, name, &selection, options, resubscribe);
+    run(&call, selected.await.map_err(failed)?, options).await
 }
 
 async fn import_file(call: Call) -> Answer {

@@ -55,6 +55,15 @@ impl TransactionBatcher {
         }
     }
 
+    /// Adds replicated changes that share a transaction, unless they are too large for one.
+    pub(crate) fn add_together(&mut self, changes: Vec<Transaction>) {
+        let bytes = changes.iter().map(Transaction::encoded_len).sum();
+        self.replicated.make_room(bytes);
+        for change in changes {
+            self.replicated.add(change);
+        }
+    }
+
     pub(crate) fn finish(self) -> impl Iterator<Item = (RowStore, Transaction)> {
         let of = |store, gathered: StoreBatches| {
             let transactions = gathered.finish().into_iter();
@@ -65,8 +74,7 @@ impl TransactionBatcher {
 }
 
 impl StoreBatches {
-    pub fn add(&mut self, change: Transaction) {
-        let bytes = change.encoded_len();
+    fn make_room(&mut self, bytes: usize) {
         let limit = if self.done.is_empty() {
             TRANSACTION_BYTES_MAX
         } else {
@@ -75,6 +83,11 @@ impl StoreBatches {
         if self.bytes + bytes > limit {
             self.close();
         }
+    }
+
+    pub fn add(&mut self, change: Transaction) {
+        let bytes = change.encoded_len();
+        self.make_room(bytes);
         self.bytes += bytes;
         for precondition in change.preconditions {
             if let Precondition::Present(row) = &precondition

@@ -179,6 +179,9 @@ pub struct Contents {
     pub link_parameters: BTreeMap<(Component, String), ParameterRow>,
     /// The stored states of links, by link id. Only a backup has them, in a file of its own.
     pub link_states: BTreeMap<u64, LinkState>,
+    /// The queues of MQTT sessions whose clients may have changed them since the file was written.
+    /// An import neither creates them nor changes their bindings. No file has this list.
+    pub sessions_in_use: BTreeSet<String>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -25,7 +25,7 @@ mod prune;
 mod tests;
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
@@ -352,6 +352,9 @@ struct UnitPlan {
     /// A reason to skip the whole unit that none of its objects has caused.
     blocked: Option<String>,
     puts: TransactionBatcher,
+    /// The changes that create each MQTT session, by its queue. They share a transaction, because a
+    /// client that finds the queue is told that it has its subscriptions.
+    new_sessions: BTreeMap<String, Vec<Transaction>>,
     /// New exchanges that an existing policy federates, with their bindings. Creating such an
     /// exchange starts its link, so they get transactions of their own after `puts`.
     federated: TransactionBatcher,
@@ -425,6 +428,7 @@ impl UnitPlan {
             entries: Vec::new(),
             blocked: None,
             puts: TransactionBatcher::default(),
+            new_sessions: BTreeMap::new(),
             federated: TransactionBatcher::default(),
             deletes: TransactionBatcher::default(),
             link_states: 0,

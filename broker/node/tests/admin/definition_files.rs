@@ -18,12 +18,14 @@ const PLAIN: proto::ImportOptions = proto::ImportOptions {
     prune: false,
     vhost: String::new(),
     strict: false,
+    keep_sessions_in_use: false,
 };
 const STRICT: proto::ImportOptions = proto::ImportOptions {
     dry_run: false,
     prune: false,
     vhost: String::new(),
     strict: true,
+    keep_sessions_in_use: false,
 };
 
 async fn diff(node: &Node, file: &[u8]) -> Vec<proto::Difference> {

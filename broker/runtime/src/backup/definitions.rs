@@ -5,9 +5,11 @@ use warren_broker_core::interchange::plan::{Links, brokers, federates};
 use warren_broker_core::interchange::{Definitions, Notes, parse};
 use warren_broker_core::printable::printable;
 use warren_cluster::task::BoxFuture;
+use warren_cluster_core::ids::Time;
 
 use super::{Backups, Error, Selection, link_states, peers};
 use crate::background;
+use crate::devices::{Origin, mark_sessions_in_use};
 use crate::import::ImportOptions;
 
 /// Interprets the two options of a restore request that select links.
@@ -22,18 +24,24 @@ pub fn links_to_restore(without_links: bool, links_only: bool) -> Result<Links, 
     }
 }
 
-/// The selected definitions of a backup on any node.
+/// The selected definitions of a backup on any node. With `resubscribe`, every MQTT session gets the
+/// subscriptions of the backup. So does a session that is selected by name.
 pub fn definitions_to_restore<'a>(
     backups: &'a Backups,
     name: &'a str,
     selection: &'a Selection,
     options: ImportOptions,
+    resubscribe: bool,
 ) -> BoxFuture<'a, Result<Definitions, Error>> {
     Box::pin(async move {
         let (info, file) = peers::read(backups, name).await?;
         let all = background::spawn(move || parse(&file, None)).await?;
         let all = all.map_err(|error| Error::damaged(name, error.to_string()))?;
         let mut selected = selection.apply(all, options.prune, &backups.broker.topology())?;
+        if !resubscribe && selection.queue.is_none() && options.links != Links::Only {
+            let origin = Origin::Backup(Time(info.created_ms));
+            mark_sessions_in_use(&backups.broker, &mut selected, origin).await;
+        }
         // These notes come first, because the list has a limit.
         let (mut notes, cluster) = (Notes::default(), backups.broker.cluster_name());
         let warning = info.warning.map(|it| it.describe(name));

@@ -8,6 +8,7 @@
 //! | retained messages | `retained.rs` |
 //! | bans and traces | `bans.rs`, `traces.rs` |
 //! | the gauge of sessions | `session_count.rs` |
+//! | the sessions that an import must not change | `in_use.rs` |
 //!
 //! Invariants:
 //! - A call searches for a bounded time, and then returns the place at which to continue.
@@ -17,6 +18,7 @@ mod bans;
 mod connections;
 mod details;
 mod evict;
+mod in_use;
 mod merge;
 mod retained;
 mod search;
@@ -44,6 +46,7 @@ use warren_broker_core::topology::{Queue, Topology, Vhost};
 use warren_cluster::cluster::Cluster;
 use warren_protocol::mqtt::topic;
 
+pub use self::in_use::{Origin, mark_sessions_in_use};
 pub use self::session_count::count_sessions;
 use crate::broker::Broker;
 use crate::grpc_status::of_exception;

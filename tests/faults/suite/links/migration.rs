@@ -16,6 +16,7 @@ pub(crate) const TESTS: crate::Tests = crate::Tests {
     long: crate::tests![
         fleets::migration_in_turns_loses_nothing_when_the_command_and_the_node_are_killed,
         fleets::late_subscription_is_copied_until_its_client_switches_and_is_then_a_loss,
+        fleets::repeated_import_leaves_the_sessions_of_clients_that_have_switched,
         fleets::clean_start_does_not_delay_the_migration_of_other_sessions,
         fleets::retained_messages_reach_connected_subscribers_and_are_not_moved_back,
         verification::migration_counts_survive_a_kill_and_a_restart,

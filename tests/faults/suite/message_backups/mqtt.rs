@@ -13,7 +13,7 @@ use crate::broker::Node;
 use crate::folder::Folder;
 use crate::http::Api;
 use crate::links::LIMIT;
-use crate::protocols::mqtt::{Client, Login};
+use crate::protocols::mqtt::{Client, Login, filters};
 use crate::{Context, system};
 
 const CONNECT_PERSISTENT: &[u8] = b"\x10\x0d\0\x04MQTT\x04\0\0\0\0\x01p";
@@ -150,5 +150,46 @@ pub(crate) fn restore_of_one_queue_keeps_the_expiry_and_the_will_of_only_its_ses
     let found = api.get("/api/mqtt/%2F/clients/d30")?;
     let is_whole = found["expiry_seconds"] == 7777 && found["subscription_count"] == 1;
     ensure!(is_whole && found["imported"] == false, "{found}");
+    running.stop()
+}
+
+pub(crate) fn restore_leaves_the_subscriptions_of_a_device_that_was_connected_since_the_backup(
+    context: &Context,
+    _: &Runtime,
+) -> Result<()> {
+    let backups = Folder::new("mqtt-in-use-backups")?;
+    let (node, port) = mqtt_node(context, "mqtt-in-use", &backups)?;
+    let running = node.start()?;
+    let connect = |id| Client::connect(&format!("127.0.0.1:{port}"), &Login::persistent(id));
+    let api = Api::of(&node).login("guest", "guest");
+    for id in ["active", "idle"] {
+        let mut device = connect(id)?;
+        device.subscribe("old", QoS::AtLeastOnce)?;
+        device.disconnect()?;
+        let path = format!("/api/mqtt/%2F/clients/{id}");
+        system::until("the disconnect", LIMIT, || {
+            Ok(api.get(&path)?["connected"] == false)
+        })?;
+    }
+    let (name, _) = back_up(&node)?;
+    let mut device = connect("active")?;
+    device.unsubscribe("old")?;
+    device.subscribe("new", QoS::AtLeastOnce)?;
+    device.disconnect()?;
+    let binding = "/api/bindings/%2F/e/amq.topic/q/mqtt-subscription-idleqos1/old";
+    api.must(204, &format!("DELETE {binding}"), "")?;
+    ensure!(filters(&api, "idle")?.is_empty());
+
+    let restore = |flag| {
+        done(
+            &node,
+            &["backup", "restore", &name, "--definitions-only", flag],
+        )
+    };
+    restore("--prune")?;
+    ensure!(filters(&api, "active")? == ["new"]);
+    ensure!(filters(&api, "idle")? == ["old"]);
+    restore("--resubscribe")?;
+    ensure!(filters(&api, "active")? == ["new", "old"]);
     running.stop()
 }

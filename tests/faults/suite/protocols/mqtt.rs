@@ -3,11 +3,12 @@
 use anyhow::{Result, bail, ensure};
 use bytes::Buf as _;
 use warren_protocol::mqtt::{
-    self, Ack, Connect, Kind, Packet, Properties, Property, Publish, QoS, Reason, Status,
-    Subscribe, SubscriptionOptions, Subscriptions, Version, Will,
+    self, Ack, Connect, Filters, Kind, Packet, Properties, Property, Publish, QoS, Reason, Status,
+    Subscribe, SubscriptionOptions, Subscriptions, Unsubscribe, Version, Will,
 };
 
 use super::socket::{Socket, await_some};
+use crate::http::Api;
 
 #[derive(Clone, Copy)]
 pub(crate) struct Login<'a> {
@@ -57,6 +58,7 @@ pub(crate) enum Event {
     Connected(bool),
     /// With the reason codes.
     Subscribed(Vec<u8>),
+    Unsubscribed,
     Message(Message),
     /// A PUBACK, PUBREC, PUBREL or PUBCOMP, with its packet identifier.
     Ack(Kind, u16, Reason),
@@ -65,6 +67,14 @@ pub(crate) enum Event {
 pub(crate) struct Client {
     socket: Socket,
     pub(crate) is_resumed: bool,
+}
+
+/// The sorted filters of a session in the default vhost.
+pub(crate) fn filters(api: &Api, client_id: &str) -> Result<Vec<String>> {
+    let session = api.get(&format!("/api/mqtt/%2F/clients/{client_id}"))?;
+    let subscriptions = session["subscriptions"].as_array().into_iter().flatten();
+    let filters = subscriptions.filter_map(|it| it["filter"].as_str());
+    Ok(filters.map(str::to_owned).collect())
 }
 
 impl Client {
@@ -148,6 +158,17 @@ impl Client {
         Ok(())
     }
 
+    pub(crate) fn unsubscribe(&mut self, filter: &str) -> Result<()> {
+        self.send(&Packet::Unsubscribe(Unsubscribe {
+            id: 1,
+            properties: Properties::EMPTY,
+            filters: Filters::write(&[filter], &mut Vec::new()),
+        }))?;
+        let event = self.await_event()?;
+        ensure!(event == Event::Unsubscribed, "{filter} got {event:?}");
+        Ok(())
+    }
+
     /// Publishes at QoS 1 or 2, and waits for PUBACK or PUBREC.
     pub(crate) fn publish(&mut self, publish: Publish<'_>) -> Result<()> {
         self.send(&Packet::Publish(publish))?;
@@ -182,6 +203,7 @@ fn event(packet: &Packet<'_>) -> Result<Event> {
     Ok(match packet {
         Packet::ConnAck(it) if !it.reason.is_error() => Event::Connected(it.session_present),
         Packet::SubAck(it) => Event::Subscribed(it.codes.to_vec()),
+        Packet::UnsubAck(it) if it.codes == [0] => Event::Unsubscribed,
         Packet::Publish(it) => Event::Message(Message {
             id: it.id,
             qos: it.qos,

@@ -10,6 +10,7 @@ use super::global::Pruned;
 use super::links::has_upstreams;
 use super::{Action, Links, Planner, UnitPlan};
 use crate::definitions::changes::{self, BindingEnd};
+use crate::definitions::mqtt::is_session_name;
 use crate::definitions::shard_choice::ShardChooser;
 use crate::definitions::{
     BindingKey, DeclareQueue, DestinationKind, ExchangeKind, ExchangeRow, IncarnationRow,
@@ -148,11 +149,16 @@ impl Planner<'_> {
                 let cause = "its name is reserved for the server";
                 let note = format!("skipped queue '{name}' in vhost '{}': {cause}", import.name);
                 unit.notes.push(note);
-            } else if !import.queue(name, wanted, &mut chooser, unit) {
+            } else if !import.is_ended_session(name)
+                && !import.queue(name, wanted, &mut chooser, unit)
+            {
                 left_out.queues.insert(name);
             }
         }
         import.bindings(&left_out, unit);
+        for changes in std::mem::take(&mut unit.new_sessions).into_values() {
+            unit.puts.add_together(changes);
+        }
     }
 
     fn alive(&self) -> Result<Option<Precondition>, ()> {
@@ -239,6 +245,17 @@ impl VhostImport<'_> {
         name.starts_with("amq.") && !self.is_own && present.is_none()
     }
 
+    /// Whether the queue belongs to an MQTT client that has since begun a session without it.
+    fn is_ended_session(&self, name: &str) -> bool {
+        let is_present = |vhost: &Vhost| vhost.queue(name.as_bytes()).is_some();
+        self.wanted.sessions_in_use.contains(name) && !self.present.is_some_and(is_present)
+    }
+
+    /// Whether a binding with this destination is a subscription that only its client may change.
+    pub(super) fn is_session_in_use(&self, kind: DestinationKind, destination: &str) -> bool {
+        kind == DestinationKind::Queue && self.wanted.sessions_in_use.contains(destination)
+    }
+
     /// Plans the import of one queue. Returns whether a queue of this name exists afterwards.
     fn queue(
         &self,
@@ -302,7 +319,10 @@ impl VhostImport<'_> {
             }
         }
         unit.entry(kind, name, Action::Create, "");
-        unit.puts.add(RowStore::Replicated, piece);
+        match is_session_name(name.as_bytes()) {
+            true => drop(unit.new_sessions.insert(name.to_owned(), vec![piece])),
+            false => unit.puts.add(RowStore::Replicated, piece),
+        }
         true
     }
 
@@ -356,10 +376,14 @@ impl VhostImport<'_> {
 
     fn bindings(&self, left_out: &LeftOut<'_>, unit: &mut UnitPlan) {
         let existing = self.existing_bindings();
-        let mut of_exclusive_queues = 0;
+        let (mut of_exclusive_queues, mut of_sessions) = (0, 0);
         for (row, binding) in &self.wanted.bindings {
             if self.is_of_exclusive_queue(binding) {
                 of_exclusive_queues += 1;
+            } else if self.is_session_in_use(binding.destination_kind, &binding.destination)
+                && !existing.contains(row)
+            {
+                of_sessions += 1;
             } else {
                 self.binding(row, binding, (&existing, left_out), unit);
             }
@@ -369,6 +393,13 @@ impl VhostImport<'_> {
             let vhost = self.name;
             let note = format!("{what} in vhost '{vhost}': {of_exclusive_queues} skipped");
             unit.notes.push(note);
+        }
+        if of_sessions > 0 {
+            unit.notes.push(format!(
+                "skipped {of_sessions} MQTT subscriptions in vhost '{}', because their clients have \
+                 been connected since and may have ended them; `--resubscribe` adds them",
+                self.name
+            ));
         }
     }
 
@@ -424,7 +455,11 @@ impl VhostImport<'_> {
         };
         let is_federated = self.starts_link(&wanted.source)
             || (!to_queue && self.starts_link(&wanted.destination));
-        unit.batch(is_federated).add(store, piece);
+        let session = unit.new_sessions.get_mut(&wanted.destination);
+        match session.filter(|_| to_queue && !is_federated) {
+            Some(changes) => changes.push(piece),
+            None => unit.batch(is_federated).add(store, piece),
+        }
     }
 
     /// The type of a binding's source (`None` if it is unsupported), and its row.

@@ -74,6 +74,7 @@ impl VhostImport<'_> {
             of_bindings
                 && vhost.keeps(binding)
                 && !touches_internal(vhost, binding)
+                && !self.is_session_in_use(binding.destination_kind, &text(&binding.destination))
                 && !self
                     .wanted
                     .bindings

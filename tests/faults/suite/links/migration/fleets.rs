@@ -6,7 +6,7 @@ use warren_protocol::mqtt::{Properties, Property, Publish, QoS};
 
 use super::*;
 use crate::broker::{Process, Running};
-use crate::protocols::mqtt::{Client as Device, Login};
+use crate::protocols::mqtt::{Client as Device, Login, filters};
 
 const SESSIONS: u64 = 24;
 const MESSAGES: u64 = 20;
@@ -139,6 +139,50 @@ pub(crate) fn late_subscription_is_copied_until_its_client_switches_and_is_then_
     let loss = "at least 1 MQTT sessions, such as that of client 'switched'";
     ensure!(report.contains(loss), "{report}");
     run("finish --quiet-period 1 --accept-mqtt-losses", 0).map(drop)
+}
+
+pub(crate) fn repeated_import_leaves_the_sessions_of_clients_that_have_switched(
+    context: &Context,
+    _: &Runtime,
+) -> Result<()> {
+    let (old, old_running) = start(context, "migrate-again-old")?;
+    let (new, running) = start(context, "migrate-again-new")?;
+    let subscribe = |client: &str| -> Result<()> {
+        let mut device = connect(&old_running, &Login::persistent(client))?;
+        device.subscribe("a", QoS::AtLeastOnce)?;
+        device.subscribe("b", QoS::AtLeastOnce)?;
+        device.disconnect()
+    };
+    let (http, amqp) = (old.address("http"), old.address("amqp"));
+    let run = |words| migrate(&new, (&http, &amqp), words, 0);
+    for client in ["changed", "clean", "ended"] {
+        subscribe(client)?;
+    }
+    run("definitions")?;
+    let mut device = connect(&running, &Login::persistent("changed"))?;
+    device.unsubscribe("a")?;
+    device.disconnect()?;
+    let _clean = connect(&running, &Login::clean("clean"))?;
+    connect(&running, &Login::clean("ended"))?.disconnect()?;
+    let api = Api::of(&new).login("guest", "guest");
+    let has_queue = |client: &str| -> Result<bool> {
+        let bindings = api.get("/api/bindings/%2F")?.to_string();
+        Ok(bindings.contains(&format!("mqtt-subscription-{client}qos1")))
+    };
+    system::until("the clean starts", LIMIT, || {
+        Ok(!has_queue("clean")? && !has_queue("ended")?)
+    })?;
+
+    run("definitions --with-links")?;
+    ensure!(!has_queue("ended")?);
+    subscribe("late")?;
+    run("definitions")?;
+    ensure!(filters(&api, "late")? == ["a", "b"]);
+    ensure!(filters(&api, "changed")? == ["b"]);
+    ensure!(!has_queue("clean")?);
+    run("definitions --resubscribe")?;
+    ensure!(filters(&api, "changed")? == ["a", "b"]);
+    Ok(())
 }
 
 pub(crate) fn clean_start_does_not_delay_the_migration_of_other_sessions(

@@ -100,6 +100,7 @@ fn contents() -> impl Strategy<Value = Contents> {
     all.prop_map(|(exchanges, queues, bindings, policies)| {
         let mut contents = Contents {
             link_states: Default::default(),
+            sessions_in_use: Default::default(),
             exchanges,
             queues,
             bindings: BTreeMap::new(),

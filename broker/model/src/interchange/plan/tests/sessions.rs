@@ -1,4 +1,4 @@
-//! Tests the expiry of MQTT sessions in imports, exports and comparisons.
+//! Tests MQTT sessions in imports, exports and comparisons.
 
 use super::*;
 use crate::interchange::{SessionExpiries, export_with_sessions};
@@ -67,4 +67,68 @@ fn export_has_the_current_expiry_of_a_session() {
         let exported = parse(&text, None).expect("it can be read");
         assert_eq!(expires(&exported, SESSION), expected);
     }
+}
+
+/// Each session has a subscription for each of the keys.
+fn sessions(clients: &[String], keys: &[&str]) -> Definitions {
+    let (mut queues, mut bindings) = (Vec::new(), Vec::new());
+    for client in clients {
+        let name = format!("mqtt-subscription-{client}qos1");
+        queues.push(serde_json::json!({ "vhost": "/", "name": name, "durable": true }));
+        bindings.extend(keys.iter().map(|key| {
+            serde_json::json!({
+                "vhost": "/", "source": "amq.topic", "destination": name,
+                "destination_type": "queue", "routing_key": key,
+            })
+        }));
+    }
+    let vhosts = serde_json::json!([{ "name": "/" }]);
+    let file = serde_json::json!({ "vhosts": vhosts, "queues": queues, "bindings": bindings });
+    read(&file.to_string())
+}
+
+#[test]
+fn session_in_use_keeps_its_own_subscriptions_and_is_not_created_again() {
+    let clients = ["a", "ended", "idle"].map(String::from);
+    for options in [OPTIONS, PRUNE] {
+        let mut world = World::new();
+        let present = [clients[0].clone(), clients[2].clone()];
+        world.import(&sessions(&present, &["both", "new"]), &OPTIONS);
+        let mut old = sessions(&clients, &["both", "old"]);
+        let contents = old.contents.get_mut("/").expect("it has the vhost");
+        contents.sessions_in_use = [SESSION, "mqtt-subscription-endedqos1"]
+            .map(Into::into)
+            .into();
+        let plan = world.import(&old, &options);
+        assert_eq!(plan.blocked, []);
+        assert!(plan.notes.lines()[0].starts_with("skipped 3 MQTT subscriptions"));
+
+        let found = &world.export(Scope::Cluster).contents["/"];
+        let keys = |queue: &str| {
+            let bound = found.bindings.values().filter(|it| it.destination == queue);
+            Vec::from_iter(BTreeSet::from_iter(bound.map(|it| &*it.routing_key))).join(" ")
+        };
+        assert_eq!(found.queues.len(), 2);
+        assert_eq!(keys(SESSION), "both new");
+        let idle = if options.prune {
+            "both old"
+        } else {
+            "both new old"
+        };
+        assert_eq!(keys("mqtt-subscription-idleqos1"), idle);
+    }
+}
+
+#[test]
+fn interrupted_import_leaves_no_session_without_its_subscriptions() {
+    let clients = Vec::from_iter((0..1500).map(|it| format!("{it:0>200}")));
+    let mut world = World::new();
+    let plan = world.plan(&sessions(&clients, &["a", "b", "c"]), &OPTIONS);
+    assert!(plan.transactions.len() > 3);
+    for planned in &plan.transactions {
+        world.commit(planned.store, &planned.transaction);
+        let vhost = world.topology.vhost("/").expect("it comes first");
+        assert_eq!(vhost.bindings().count(), 3 * vhost.queues().count());
+    }
+    assert_eq!(world.topology.queues().count(), clients.len());
 }
