@@ -44,6 +44,8 @@ pub(crate) const BREAKS: &[(&str, Mode)] = &[
     ("no_barrier", Mode::Cluster),
     ("claims_without_lease", Mode::Cluster),
     ("stale_definitions", Mode::Cluster),
+    ("group_results_swapped", Mode::Cluster),
+    ("response_before_own_entry", Mode::Cluster),
     ("wrong_clock", Mode::Cluster),
     ("no_remote_queue_lookup", Mode::Cluster),
     ("busy_waits", Mode::Cluster),

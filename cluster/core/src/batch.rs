@@ -87,6 +87,8 @@ pub struct Batch {
     /// The end of the last command, until [`Self::copy_shared`] appends it to `bytes`.
     shared: Option<Arc<Vec<u8>>>,
     commands: u32,
+    /// How many of the commands came from [`Self::push_deferrable`].
+    deferrable: u32,
     /// The batch must not be merged with others.
     alone: bool,
     uses_reserve: bool,
@@ -109,6 +111,7 @@ impl Batch {
             bytes,
             shared: None,
             commands: 0,
+            deferrable: 0,
             alone: false,
             uses_reserve: false,
             per_round: 0,
@@ -131,6 +134,17 @@ impl Batch {
         }
         write(&mut self.bytes);
         self.commands += 1;
+    }
+
+    /// Like [`Self::push`], for a leader's command for which no client waits.
+    pub fn push_deferrable(&mut self, write: impl FnOnce(&mut BytesMut)) {
+        self.push(write);
+        self.deferrable += 1;
+    }
+
+    /// Whether all commands came from [`Self::push_deferrable`].
+    pub(crate) fn is_deferrable(&self) -> bool {
+        self.deferrable == self.commands
     }
 
     /// Ends the last command of a paced batch with bytes that other batches share, such as the body

@@ -59,6 +59,10 @@ pub const RELAYS_SINCE: u32 = 5;
 /// The first cluster version whose nodes can read [`crate::peer_message::SteadinessReport`].
 pub const STEADINESS_SINCE: u32 = 5;
 
+/// The cluster version from which several transactions share an entry, and a node reports its
+/// version of the definitions immediately only to their senders.
+pub const GROUP_COMMIT_SINCE: u32 = 5;
+
 /// Row kinds from this one upwards belong to the cluster.
 pub const KINDS_FIRST: u8 = 240;
 /// The cluster version that this build bootstraps, and the newest that it supports.

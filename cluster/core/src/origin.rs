@@ -7,7 +7,8 @@
 //! Invariants:
 //! - Sequence numbers ascend without gaps, and in-flight batches are in sequence order.
 //! - Each ticket is returned once, with its outcome.
-//! - Small waiting batches share one entry and its outcome, if they allow it.
+//! - Small waiting batches share one entry and its outcome, if they allow it. Their tickets are
+//!   returned in the order of their commands.
 //! - `bytes` is the size of all waiting and in-flight batches, and stays within its limit.
 
 use std::collections::VecDeque;
@@ -48,8 +49,6 @@ pub struct Options {
     /// Milliseconds after which a batch without an outcome is resent. The timeout doubles up to
     /// `DOUBLINGS_MAX` times. A known loss causes a retransmission without this wait.
     pub resend_after_millis: u64,
-    /// Whether batches may share an entry. Transactions may not, because each needs its own result.
-    pub merges: bool,
     /// Whether a large entry is sent only after [`Origin::release_large_entry`].
     pub queues_large_entries: bool,
 }
@@ -181,31 +180,19 @@ impl<T: Copy> Origin<T> {
         }
     }
 
-    /// Accepts a batch. Returns false if too many batches already wait for an outcome.
+    /// Accepts a batch. Returns false if too many bytes already wait for an outcome.
     #[must_use]
-    pub fn push(&mut self, batch: Batch, ticket: T, time: Time) -> bool {
+    pub fn push(&mut self, batch: Batch, ticket: T) -> bool {
         let bytes = batch.len() + HEADER_BYTES;
         let has_some = self.bytes > 0;
         if has_some && self.bytes + bytes > self.options.pending_bytes_limit {
             return false;
         }
-        // The number of waiting batches is limited only if they cannot be merged. Otherwise the
-        // byte limit is enough.
-        if !self.options.merges && self.in_flight.len() + self.waiting.len() >= IN_FLIGHT_MAX {
-            return false;
-        }
         self.accepted += 1;
         self.bytes += bytes;
-        match self.state {
-            State::Open(origin) if !self.options.merges => {
-                self.number(origin, batch, Tickets::one(ticket), time);
-            }
-            _ => {
-                self.waiting_bytes += bytes;
-                self.waiting_alone += usize::from(batch.is_unmergeable());
-                self.waiting.push_back((batch, ticket));
-            }
-        }
+        self.waiting_bytes += bytes;
+        self.waiting_alone += usize::from(batch.is_unmergeable());
+        self.waiting.push_back((batch, ticket));
         true
     }
 
@@ -227,7 +214,7 @@ impl<T: Copy> Origin<T> {
             return;
         }
         let alone = |(batch, _): &(Batch, T)| batch.is_unmergeable();
-        let merges = self.options.merges && !self.waiting.front().is_some_and(alone);
+        let merges = !self.waiting.front().is_some_and(alone);
         // An unmergeable batch in the queue keeps later batches from joining the next entry, so
         // waiting for them would not help.
         let can_grow = merges && self.waiting_alone == 0;
@@ -326,7 +313,7 @@ impl<T: Copy> Origin<T> {
 
     /// Handles the notification that the shard has opened an origin for this node. It is ignored if
     /// it concerns an earlier incarnation, or an origin that was closed since.
-    pub fn opened(&mut self, origin: OriginId, incarnation: Incarnation, time: Time) {
+    pub fn opened(&mut self, origin: OriginId, incarnation: Incarnation) {
         let open = matches!(self.state, State::Open(_));
         if open || incarnation != self.options.incarnation {
             return;
@@ -347,9 +334,6 @@ impl<T: Copy> Origin<T> {
         self.renumber(origin);
         self.mark_all_unsent();
         self.resends = 0;
-        while !self.options.merges && !self.waiting.is_empty() {
-            self.number_waiting(origin, time);
-        }
     }
 
     /// Handles the outcome of batch `seq`, and returns its tickets. An outcome that is repeated or

@@ -13,6 +13,7 @@ pub mod head;
 mod node_lease;
 mod paced;
 mod peers;
+mod proposals;
 mod reads;
 mod recovery;
 mod reliable_channel;
@@ -20,7 +21,7 @@ mod reopen;
 mod state;
 mod time;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
@@ -46,12 +47,6 @@ pub(crate) use reliable_channel::{Receiver, Sender, Window};
 use reopen::Reopening;
 pub(crate) use state::{Applied, State};
 use time::EntryTime;
-
-/// The maximum time for which the machine's non-urgent proposals wait for another entry to be
-/// synced with.
-const PROPOSALS_WAIT_MILLIS: u64 = 10;
-/// The machine's proposals stop waiting once they reach this size.
-const PROPOSALS_BYTES_MAX: usize = 64 << 10;
 
 /// The interval at which an active leader without a lease sends extra heartbeats to get one.
 const LEASE_RETRY_MILLIS: u64 = 20;
@@ -119,6 +114,8 @@ pub(crate) struct Replica<M: Machine, T> {
     reopening: Reopening,
     /// Origins that other nodes use and the log does not have, until those nodes are notified.
     unknown_origins: BTreeMap<NodeId, OriginId>,
+    /// The other nodes whose transactions were applied, until the lane has told them.
+    pub(crate) applied_senders: BTreeSet<NodeId>,
     /// An entry was proposed in this step, so `proposals` can share its sync.
     proposed_in_step: bool,
     /// The term in which the machine is leading. It is set once the term's first entry is applied.
@@ -159,6 +156,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         Self {
             conflict: None,
             unknown_origins: BTreeMap::new(),
+            applied_senders: BTreeSet::new(),
             commit_micros: 0,
             budget: None,
             time: EntryTime::default(),
@@ -235,10 +233,10 @@ impl<M: Machine, T: Copy> Replica<M, T> {
     /// Accepts a batch without pacing it. Returns false if it is refused.
     #[must_use]
     fn push_now(&mut self, batch: Batch, ticket: T, now: Now) -> bool {
-        let time = self.next_time(now);
         if !self.consensus.is_unlogged() {
-            return self.origin.push(batch, ticket, time);
+            return self.origin.push(batch, ticket);
         }
+        let time = self.next_time(now);
         self.propose_urgent(now);
         let batch = match self.admit(batch.commands(), batch.payload()) {
             Admission::Accept | Admission::Defer => batch,
@@ -304,36 +302,6 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         let taken = self.consensus.propose(entry).is_ok();
         self.proposed_in_step |= taken;
         taken
-    }
-
-    fn proposals_are_due(&self, now: Instant) -> bool {
-        let waited = |since: Instant| since.plus_millis(PROPOSALS_WAIT_MILLIS) <= now;
-        !self.proposals.is_empty()
-            && self.serving_term.is_some()
-            && (self.urgent
-                || self.proposed_in_step
-                || self.consensus.is_unlogged()
-                || self.proposals.len() >= PROPOSALS_BYTES_MAX
-                || self.proposals_since.is_some_and(waited))
-    }
-
-    pub(super) fn propose_urgent(&mut self, now: Now) -> bool {
-        let urgent = self.urgent && self.serving_term.is_some() && !self.proposals.is_empty();
-        urgent && self.propose_commands(now)
-    }
-
-    /// Proposes the machine's commands as one entry. They keep waiting while Raft accepts no
-    /// proposals, because the inputs behind them are acknowledged when that entry is applied.
-    fn propose_commands(&mut self, now: Now) -> bool {
-        if !self.consensus.takes_proposals() {
-            return false;
-        }
-        let batch = std::mem::take(&mut self.proposals);
-        self.remote_clients.sealed(self.origin.node());
-        self.urgent = false;
-        self.proposals_since = None;
-        let time = self.next_time(now);
-        self.propose(sealed(batch, time))
     }
 
     /// Ends the step. Later proposals can no longer share a sync with this step's entries.
@@ -492,6 +460,9 @@ impl<M: Machine, T: Copy> Replica<M, T> {
                 // goes to the leader and must find the batch there.
                 let rows = self.shard().is_rows();
                 let here = node == self.origin.node();
+                if rows && !here {
+                    self.applied_senders.insert(node);
+                }
                 if here && (rows || self.consensus.leader_term().is_some()) {
                     return self.outcome(origin, seq, outcome, resources.now);
                 }
@@ -536,8 +507,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             return Some((refused, Outcome::Refused));
         }
         if is_own {
-            let time = self.next_time(resources.now);
-            self.origin.opened(origin, incarnation, time);
+            self.origin.opened(origin, incarnation);
         } else {
             let opened = PeerMessage::Opened {
                 origin,
@@ -650,8 +620,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
     /// The time at which this replica must run even without inputs.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         let takes = self.serving_term.is_some() && self.consensus.takes_proposals();
-        let since = self.proposals_since.filter(|_| takes);
-        let proposals = since.map(|since| since.plus_millis(PROPOSALS_WAIT_MILLIS));
+        let proposals = self.proposals_deadline().filter(|_| takes);
         let sends = self.origin.deadline();
         let machine = self.machine().deadline();
         let all = [proposals, sends, machine, self.ack_deadline()];

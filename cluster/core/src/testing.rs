@@ -24,7 +24,6 @@ pub(crate) fn replica_of<M: Machine>(machine: M) -> Replica<M, u32> {
         incarnation: Incarnation(1),
         pending_bytes_limit: 1,
         resend_after_millis: 1,
-        merges: false,
         queues_large_entries: false,
     });
     let state = State::new(ShardId(1), machine);

@@ -17,7 +17,7 @@ use crate::inbox::Outputs;
 use crate::log::ReserveUse;
 use crate::machine::Machine;
 use crate::replica::Budget;
-use crate::rows::RowGap;
+use crate::rows::{RowGap, Transaction};
 
 /// During a memory alarm, other nodes' batches may add this much to the unlogged queues.
 const ALARM_RESERVE_BYTES: u64 = 16 << 20;
@@ -198,7 +198,8 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             None if self.store.log.admits(ReserveUse::Definitions, entry.len()) => true,
             // A node starts no consumers until its report is stored, and consumers free the disk.
             // A refusal would save little space, because it is logged too.
-            None => RowGap::are_all_writes_of(&entry.slice_ref(payload)),
+            None => Transaction::decode(&entry.slice_ref(payload))
+                .is_ok_and(|it| RowGap::are_all_writes_of(&it)),
         };
         self.lifecycle.is_running() && has_capacity
     }

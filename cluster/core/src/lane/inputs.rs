@@ -9,7 +9,7 @@ use crate::ids::{NodeId, Now, ShardId};
 use crate::inbox::{Inbox, Input, Outputs, StepBudget};
 use crate::machine::Machine;
 use crate::peer_message::PeerMessage;
-use crate::rows::{Transaction, WaitFor, Write};
+use crate::rows::{RowGap, Transaction, WaitFor, Write};
 
 impl<M: Machine, T: Copy> Lane<M, T> {
     /// Handles inputs until the inbox is empty or the step's budget is spent.
@@ -126,7 +126,12 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             self.ticker.require_next();
         }
         self.dirty.insert(shard);
-        self.rows[at].push(transaction.batch(), wait, now)
+        let mut batch = transaction.batch();
+        // A full disk admits a report, but not the other transactions of its entry.
+        if !self.commits_in_groups() || RowGap::are_all_writes_of(transaction) {
+            batch.forbid_merging();
+        }
+        self.rows[at].push(batch, wait, now)
     }
 
     /// Passes an input of the state machine towards the leader of its queue shard.

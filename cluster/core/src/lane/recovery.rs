@@ -510,8 +510,6 @@ fn origin<T: Copy>(shard: ShardId, options: &Options) -> Origin<T> {
         incarnation: Incarnation(options.incarnation.0 << u16::BITS | random),
         pending_bytes_limit: options.pending_bytes_limit,
         resend_after_millis: options.resend_after_millis,
-        // A transaction has its own preconditions and versions.
-        merges: !shard.is_rows(),
         queues_large_entries: !shard.is_rows(),
     })
 }

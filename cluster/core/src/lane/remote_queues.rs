@@ -126,7 +126,6 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 incarnation,
                 pending_bytes_limit: options.pending_bytes_limit,
                 resend_after_millis: options.resend_after_millis,
-                merges: true,
                 // Unlogged entries do not occupy a disk.
                 queues_large_entries: false,
             });

@@ -7,6 +7,8 @@
 //!   after that bound.
 //! - A node that caused such a timeout for unlogged rows is not waited for again until it has
 //!   caught up. That does not apply to [`LOCAL_ROUTES`], for which a timeout is a failure.
+//! - A response waits only for its own entry. A node therefore reports its version immediately only
+//!   to the senders of the entries that it has applied, and to the others with a heartbeat.
 //! - Changes that no response waits for are batched and sent by the next tick.
 //! - Data from a fenced incarnation is ignored.
 //! - Each node sends to every peer at least twice per second, so a paused node can be told from an
@@ -22,6 +24,7 @@ use crate::consensus::Members;
 use crate::ids::{Incarnation, Instant, NodeId, Now, Seq, ShardId};
 use crate::inbox::Outputs;
 use crate::machine::Machine;
+use crate::members::GROUP_COMMIT_SINCE;
 use crate::peer_message::{Mail, PeerMessage, RowChunk};
 use crate::rows::{Change, Committed, Rows, Version};
 use crate::timing::{KEEPALIVE_MILLIS, LEASE_EXPIRY_WAIT_MILLIS};
@@ -58,6 +61,8 @@ pub(super) struct RowSync<T> {
     urgent_version: Version,
     /// The version of the definitions that this node has reported as applied.
     announced_version: Version,
+    /// That version at the last tick, which has sent it to all peers.
+    ticked_version: Version,
     last_tick: Instant,
 }
 
@@ -68,6 +73,15 @@ struct Peer {
     last_received_at: Instant,
     /// When this node last sent the peer a keepalive.
     keepalive_at: Instant,
+    /// The newest version of the definitions that this node has sent to the peer without a delay.
+    reported_version: Version,
+}
+
+/// A transaction's result, and the version of the rows after its entry.
+pub(super) struct Response<T> {
+    pub(super) ticket: T,
+    pub(super) committed: Option<Committed>,
+    pub(super) version: Version,
 }
 
 struct HeldResponse<T> {
@@ -103,6 +117,7 @@ impl<T> RowSync<T> {
             late: BTreeMap::new(),
             urgent_version: Version(0),
             announced_version: Version(0),
+            ticked_version: Version(0),
             last_tick: Instant(0),
         }
     }
@@ -175,6 +190,7 @@ impl<T> RowSync<T> {
             feed: RowSender::new(self.last_feed_id, rows),
             last_received_at: now,
             keepalive_at: now,
+            reported_version: self.announced_version,
         };
         self.late.remove(&node);
         self.peers.insert(node, peer);
@@ -194,13 +210,25 @@ impl<T> RowSync<T> {
         }
     }
 
-    /// Sends the urgent changes to each peer, after the `keepalive` if there is one.
-    fn send_changes(&mut self, keepalive: Option<&PeerMessage>, now: Instant, mail: &mut Mail) {
+    /// Sends the `keepalive` to the peers that wait for this node's version and do not know it.
+    fn report_version(
+        &mut self,
+        keepalive: &PeerMessage,
+        waits: impl Fn(NodeId) -> bool,
+        mail: &mut Mail,
+    ) {
         for (node, peer) in &mut self.peers {
-            let mut send = sender_to(*node, mail);
-            if let Some(keepalive) = keepalive {
-                send(keepalive);
+            if peer.reported_version < self.announced_version && waits(*node) {
+                peer.reported_version = self.announced_version;
+                mail.send(*node, ShardId::LOCAL_DEFINITIONS, keepalive);
             }
+        }
+    }
+
+    /// Sends the urgent changes to each peer.
+    fn send_changes(&mut self, now: Instant, mail: &mut Mail) {
+        for (node, peer) in &mut self.peers {
+            let send = sender_to(*node, mail);
             peer.feed
                 .send(self.urgent_version, self.incarnation, now, send);
         }
@@ -238,9 +266,13 @@ impl<T> RowSync<T> {
                     mail.send_with_idle_heartbeat(*node, shard, announcement);
                 }
             }
+            if peer.reported_version.max(self.ticked_version) < self.announced_version {
+                mail.send_with_heartbeat(*node, ShardId::LOCAL_DEFINITIONS, keepalive);
+            }
             peer.feed
                 .resend_if_due(self.incarnation, now, sender_to(*node, mail));
         }
+        self.ticked_version = self.announced_version;
     }
 
     fn receive_chunk<E>(&mut self, from: NodeId, chunk: &RowChunk, outputs: &mut Outputs<E, T>) {
@@ -355,32 +387,28 @@ impl<T> RowSync<T> {
         }
     }
 
-    /// Holds or emits the responses to transactions that brought the rows to `version`.
+    /// Holds or emits a response. Responses must come in the order of their versions.
     fn respond(
         &mut self,
-        (at, version): (usize, Version),
-        results: Vec<(T, Option<Committed>)>,
+        at: usize,
+        response: Response<T>,
         routers: Routers<'_>,
         may_hold: bool,
         out: &mut Vec<(T, Option<Committed>)>,
     ) {
-        let must_wait = !self.is_everywhere(at, version, routers) || !self.held[at].is_empty();
-        if at != DEFINITIONS {
-            self.urgent_version = version;
-        }
-        for (ticket, committed) in results {
-            match committed {
-                Some(committed @ Committed::Yes { .. }) if must_wait && may_hold => {
-                    let until = routers.now.plus_millis(WAIT_MILLIS_MAX[at]);
-                    self.held[at].push_back(HeldResponse {
-                        version,
-                        ticket,
-                        committed,
-                        until,
-                    });
-                }
-                committed => out.push((ticket, committed)),
+        let (ticket, version) = (response.ticket, response.version);
+        let must_wait = !self.held[at].is_empty() || !self.is_everywhere(at, version, routers);
+        match response.committed {
+            Some(committed @ Committed::Yes { .. }) if must_wait && may_hold => {
+                let until = routers.now.plus_millis(WAIT_MILLIS_MAX[at]);
+                self.held[at].push_back(HeldResponse {
+                    version,
+                    ticket,
+                    committed,
+                    until,
+                });
             }
+            committed => out.push((ticket, committed)),
         }
     }
 
@@ -455,28 +483,28 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     pub(super) fn respond_when_everywhere(
         &mut self,
         at: usize,
-        results: Vec<(T, Option<Committed>)>,
+        responses: Vec<Response<T>>,
         now: Now,
         outputs: &mut Outputs<M::Effect, T>,
     ) {
-        if results.is_empty() {
-            return;
-        }
-        let version = self.rows[at.min(LOCAL_ROWS)].machine().version();
         let routers = Routers {
             me: self.options.node,
             members: self.rows[DEFINITIONS].consensus().members(),
             lease: &self.definitions_lease,
             now: now.mono,
         };
+        if at != DEFINITIONS && !responses.is_empty() {
+            self.row_sync.urgent_version = self.rows[LOCAL_ROWS].machine().version();
+        }
         let may_hold = self.lifecycle.is_running();
-        self.row_sync.respond(
-            (at, version),
-            results,
-            routers,
-            may_hold,
-            &mut outputs.committed,
-        );
+        for response in responses {
+            let out = &mut outputs.committed;
+            self.row_sync.respond(at, response, routers, may_hold, out);
+        }
+    }
+
+    pub(super) fn commits_in_groups(&self) -> bool {
+        self.cluster_version() >= GROUP_COMMIT_SINCE
     }
 
     /// Sends this step's changes to other nodes, and releases the responses and fetches that no
@@ -493,9 +521,16 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         // it sends the mail.
         let is_new = version > self.row_sync.announced_version;
         self.row_sync.announced_version = version;
-        let keepalive = is_new.then(|| self.keepalive());
+        let senders = std::mem::take(&mut self.rows[DEFINITIONS].applied_senders);
+        if is_new || !senders.is_empty() {
+            // An older node waits for its own newest version, whichever node has caused it.
+            let all_wait = !self.commits_in_groups();
+            let waits = |node| all_wait || senders.contains(&node);
+            let (keepalive, mail) = (self.keepalive(), &mut self.store.mail);
+            self.row_sync.report_version(&keepalive, waits, mail);
+        }
         let (row_sync, mail) = (&mut self.row_sync, &mut self.store.mail);
-        row_sync.send_changes(keepalive.as_ref(), now.mono, mail);
+        row_sync.send_changes(now.mono, mail);
         row_sync.advance_mirrors(mail, outputs);
         let routers = Routers {
             me: self.options.node,

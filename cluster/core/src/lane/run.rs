@@ -2,7 +2,7 @@
 //! work left or its budget is spent.
 
 use super::admission::has_messages;
-use super::row_sync::LOCAL_ROUTES;
+use super::row_sync::{LOCAL_ROUTES, Response};
 use super::store::SharedResources;
 use super::{Error, LOCAL_ROWS, Lane, queue_at, rows_at};
 use crate::batch::Outcome;
@@ -122,21 +122,29 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     ) -> Result<bool, Malformed> {
         let (mut changes, mut results, mut routes) = (Vec::new(), Vec::new(), Vec::new());
         let immediate = &mut outputs.committed;
+        let version_before = self.rows[at].machine().version();
         let mut out = ShardOutputs {
             effects: &mut changes,
             roles: &mut outputs.roles,
             respond: &mut |rows: &mut Rows, wait: WaitFor<T>, outcome| {
                 let committed = transaction_result(rows, outcome);
-                match wait {
-                    WaitFor::Nothing => {}
-                    WaitFor::Here(ticket) => immediate.push((ticket, committed)),
-                    WaitFor::Routers(ticket) if at == LOCAL_ROWS => {
-                        routes.push((ticket, committed));
-                    }
+                let (list, ticket) = match wait {
+                    WaitFor::Nothing => return,
+                    WaitFor::Here(ticket) => return immediate.push((ticket, committed)),
+                    WaitFor::Routers(ticket) if at == LOCAL_ROWS => (&mut routes, ticket),
                     WaitFor::Everywhere(ticket) | WaitFor::Routers(ticket) => {
-                        results.push((ticket, committed));
+                        (&mut results, ticket)
                     }
-                }
+                };
+                let version = match broken!("response_before_own_entry") {
+                    true => version_before,
+                    false => rows.version(),
+                };
+                list.push(Response {
+                    ticket,
+                    committed,
+                    version,
+                });
             },
         };
         let replica = &mut self.rows[at];
@@ -201,7 +209,7 @@ fn timers<M: Machine, T: Copy>(replica: &Replica<M, T>) -> (Option<Instant>, boo
     (replica.deadline(), !replica.consensus().is_alone())
 }
 
-/// The result of the transaction that `rows` has just applied, or `None` if it was refused.
+/// The next result of the entry that `rows` has just applied, or `None` if it was refused.
 pub(super) fn transaction_result(rows: &mut Rows, outcome: Outcome) -> Option<Committed> {
     match outcome {
         Outcome::Stored => rows.take_committed(),

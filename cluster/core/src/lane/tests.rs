@@ -6,6 +6,7 @@ mod crash;
 mod definitions_lease;
 mod double;
 mod forced_recovery;
+mod group_commit;
 mod idle;
 mod lone_node;
 mod rebuild;

@@ -8,7 +8,6 @@ fn origin() -> Origin<u32> {
         incarnation: Incarnation(5),
         pending_bytes_limit: 200,
         resend_after_millis: 100,
-        merges: false,
         queues_large_entries: true,
     })
 }
@@ -20,9 +19,10 @@ fn at(millis: u64) -> Now {
     }
 }
 
+/// A batch that gets an entry of its own.
 fn batch(text: &[u8]) -> Batch {
-    let mut batch = Batch::new(text.len());
-    batch.push(|out| out.extend_from_slice(text));
+    let mut batch = Batch::of(text);
+    batch.forbid_merging();
     batch
 }
 
@@ -40,15 +40,15 @@ fn sent(origin: &mut Origin<u32>, now: Now) -> Vec<(Kind, u64, u64, u64)> {
 #[test]
 fn first_batch_opens_the_origin_and_batches_are_then_numbered() {
     let mut origin = origin();
-    assert!(origin.push(batch(b"a"), 1, Time(0)));
-    assert!(origin.push(batch(b"b"), 2, Time(0)));
+    assert!(origin.push(batch(b"a"), 1));
+    assert!(origin.push(batch(b"b"), 2));
     assert_eq!(sent(&mut origin, at(0)), [(Kind::Open, 9, 5, 0)]);
-    origin.opened(OriginId(6), Incarnation(4), Time(0));
+    origin.opened(OriginId(6), Incarnation(4));
     assert!(
         sent(&mut origin, at(0)).is_empty(),
         "an earlier incarnation's origin is ignored"
     );
-    origin.opened(OriginId(7), Incarnation(5), Time(0));
+    origin.opened(OriginId(7), Incarnation(5));
     let both = [(Kind::Numbered, 7, 1, 1), (Kind::Numbered, 7, 2, 1)];
     assert_eq!(sent(&mut origin, at(0)), both);
     assert_eq!(
@@ -61,7 +61,7 @@ fn first_batch_opens_the_origin_and_batches_are_then_numbered() {
         Some(vec![2])
     );
     assert_eq!(origin.bytes(), 0);
-    assert!(origin.push(batch(b"c"), 3, Time(0)));
+    assert!(origin.push(batch(b"c"), 3));
     assert_eq!(sent(&mut origin, at(2)), [(Kind::Numbered, 7, 3, 3)]);
 }
 
@@ -69,7 +69,7 @@ fn first_batch_opens_the_origin_and_batches_are_then_numbered() {
 fn batch_without_an_outcome_is_resent_with_backoff() {
     let mut origin = origin();
     assert_eq!(origin.deadline(), None);
-    assert!(origin.push(batch(b"a"), 1, Time(0)));
+    assert!(origin.push(batch(b"a"), 1));
     let open = [(Kind::Open, 9, 5, 0)];
     assert_eq!(sent(&mut origin, at(0)), open);
     origin.expire(at(99).mono);
@@ -77,7 +77,7 @@ fn batch_without_an_outcome_is_resent_with_backoff() {
     origin.expire(at(100).mono);
     assert_eq!(sent(&mut origin, at(100)), open);
     assert_eq!(origin.deadline(), Some(at(300).mono));
-    origin.opened(OriginId(7), Incarnation(5), Time(0));
+    origin.opened(OriginId(7), Incarnation(5));
     let batch = [(Kind::Numbered, 7, 1, 1)];
     assert_eq!(sent(&mut origin, at(300)), batch);
     origin.resend_all();
@@ -88,10 +88,10 @@ fn batch_without_an_outcome_is_resent_with_backoff() {
 fn batch_resent_after_a_gap_acknowledges_the_earlier_outcomes() {
     let mut origin = origin();
     for ticket in 1..=3 {
-        assert!(origin.push(batch(b"a"), ticket, Time(0)));
+        assert!(origin.push(batch(b"a"), ticket));
     }
     sent(&mut origin, at(0));
-    origin.opened(OriginId(7), Incarnation(5), Time(0));
+    origin.opened(OriginId(7), Incarnation(5));
     assert_eq!(sent(&mut origin, at(0)).len(), 3);
     assert!(origin.outcome(OriginId(7), Seq(1), at(1)).is_some());
     origin.gap(OriginId(7));
@@ -102,7 +102,7 @@ fn batch_resent_after_a_gap_acknowledges_the_earlier_outcomes() {
 #[test]
 fn reconnection_resets_the_backoff() {
     let mut origin = origin();
-    assert!(origin.push(batch(b"a"), 1, Time(0)));
+    assert!(origin.push(batch(b"a"), 1));
     let mut now = 0;
     for wait in [100, 200, 400, 400, 400] {
         assert_eq!(sent(&mut origin, at(now)).len(), 1);
@@ -119,10 +119,10 @@ fn reconnection_resets_the_backoff() {
 fn large_entry_waits_for_its_turn_and_delays_later_batches() {
     let mut origin = origin();
     origin.options.pending_bytes_limit = usize::MAX;
-    origin.opened(OriginId(7), Incarnation(5), Time(0));
+    origin.opened(OriginId(7), Incarnation(5));
     let large = vec![0; LARGE_BYTES];
     for (ticket, bytes) in [b"a", &large[..], &large[..], b"b"].into_iter().enumerate() {
-        assert!(origin.push(batch(bytes), ticket as u32, Time(0)));
+        assert!(origin.push(batch(bytes), ticket as u32));
     }
     assert_eq!(sent(&mut origin, at(0)).len(), 1);
     for seq in [2, 3] {
@@ -143,10 +143,10 @@ fn large_entry_waits_for_its_turn_and_delays_later_batches() {
 #[test]
 fn window_delays_all_entries_except_the_first() {
     let mut origin = origin();
-    assert!(origin.push(batch(b"a"), 1, Time(0)));
-    assert!(origin.push(batch(b"b"), 2, Time(0)));
+    assert!(origin.push(batch(b"a"), 1));
+    assert!(origin.push(batch(b"b"), 2));
     sent(&mut origin, at(0));
-    origin.opened(OriginId(7), Incarnation(5), Time(0));
+    origin.opened(OriginId(7), Incarnation(5));
     assert!(origin.next_entry(at(0), Time(0), 1).is_some());
     assert_eq!(origin.next_entry(at(0), Time(0), 1), None);
     assert_eq!(
@@ -159,23 +159,23 @@ fn window_delays_all_entries_except_the_first() {
 #[test]
 fn batches_in_flight_are_not_resent_after_their_origin_is_closed() {
     let mut origin = origin();
-    assert!(origin.push(batch(b"a"), 1, Time(0)));
+    assert!(origin.push(batch(b"a"), 1));
     sent(&mut origin, at(0));
-    origin.opened(OriginId(7), Incarnation(5), Time(0));
+    origin.opened(OriginId(7), Incarnation(5));
     sent(&mut origin, at(0));
     assert!(origin.closed(OriginId(6)).is_empty(), "not ours");
     assert_eq!(origin.closed(OriginId(7)), [1]);
     assert_eq!(origin.bytes(), 0);
-    assert!(origin.push(batch(b"b"), 2, Time(0)));
+    assert!(origin.push(batch(b"b"), 2));
     assert_eq!(sent(&mut origin, at(1)), [(Kind::Open, 9, 5, 0)]);
-    origin.opened(OriginId(7), Incarnation(5), Time(0));
+    origin.opened(OriginId(7), Incarnation(5));
     assert!(
         sent(&mut origin, at(2)).is_empty(),
         "a late notification is ignored"
     );
-    origin.opened(OriginId(8), Incarnation(5), Time(0));
+    origin.opened(OriginId(8), Incarnation(5));
     assert_eq!(sent(&mut origin, at(2)), [(Kind::Numbered, 8, 1, 1)]);
-    origin.opened(OriginId(9), Incarnation(5), Time(0));
+    origin.opened(OriginId(9), Incarnation(5));
     assert_eq!(answered(origin.outcome(OriginId(7), Seq(1), at(3))), None);
     assert_eq!(
         answered(origin.outcome(OriginId(8), Seq(1), at(3))),
@@ -186,14 +186,14 @@ fn batches_in_flight_are_not_resent_after_their_origin_is_closed() {
 #[test]
 fn small_batches_that_wait_share_an_entry_and_its_outcome() {
     let mut origin = origin();
-    (origin.options.merges, origin.options.pending_bytes_limit) = (true, 1 << 20);
+    origin.options.pending_bytes_limit = 1 << 20;
     let push = |origin: &mut Origin<u32>, ticket, bytes| {
-        assert!(origin.push(batch(&vec![0; bytes]), ticket, Time(0)));
+        assert!(origin.push(Batch::of(&vec![0; bytes]), ticket));
     };
     push(&mut origin, 1, 10);
     push(&mut origin, 2, 10);
     sent(&mut origin, at(0));
-    origin.opened(OriginId(7), Incarnation(5), Time(0));
+    origin.opened(OriginId(7), Incarnation(5));
     let entry = |seq| (Kind::Numbered, 7, seq, 1);
     assert_eq!(sent(&mut origin, at(0)), [entry(1)]);
     assert_eq!(origin.bytes(), 20 + HEADER_BYTES);
@@ -227,14 +227,14 @@ fn small_batches_that_wait_share_an_entry_and_its_outcome() {
 #[test]
 fn batches_between_unmergeable_ones_do_not_wait_to_be_merged() {
     let mut origin = origin();
-    (origin.options.merges, origin.options.pending_bytes_limit) = (true, 1 << 20);
-    origin.opened(OriginId(7), Incarnation(5), Time(0));
+    origin.options.pending_bytes_limit = 1 << 20;
+    origin.opened(OriginId(7), Incarnation(5));
     for ticket in 0..9 {
-        let mut batch = batch(b"a");
+        let mut batch = Batch::of(b"a");
         if ticket % 2 == 1 {
             batch.forbid_merging();
         }
-        assert!(origin.push(batch, ticket, Time(0)));
+        assert!(origin.push(batch, ticket));
     }
     assert_eq!(sent(&mut origin, at(0)).len(), 8);
     assert_eq!(origin.waiting.len(), 1, "the last batch can still grow");
@@ -243,22 +243,22 @@ fn batches_between_unmergeable_ones_do_not_wait_to_be_merged() {
 #[test]
 fn batch_beyond_the_byte_limit_is_refused_unless_it_is_the_only_one() {
     let mut origin = origin();
-    assert!(origin.push(batch(&[0; 500]), 1, Time(0)));
-    assert!(!origin.push(batch(b"b"), 2, Time(0)));
+    assert!(origin.push(batch(&[0; 500]), 1));
+    assert!(!origin.push(batch(b"b"), 2));
     sent(&mut origin, at(0));
-    origin.opened(OriginId(7), Incarnation(5), Time(0));
+    origin.opened(OriginId(7), Incarnation(5));
     assert_eq!(
         answered(origin.outcome(OriginId(7), Seq(1), at(0))),
         Some(vec![1])
     );
-    assert!(origin.push(batch(b"b"), 2, Time(0)));
+    assert!(origin.push(batch(b"b"), 2));
 }
 
 #[test]
 fn repeated_reports_of_a_gap_resend_once_and_shorten_the_timeout() {
     let mut origin = origin();
-    origin.opened(OriginId(7), Incarnation(5), Time(0));
-    assert!(origin.push(batch(b"a"), 1, Time(0)));
+    origin.opened(OriginId(7), Incarnation(5));
+    assert!(origin.push(batch(b"a"), 1));
     for expected in [1, 1, 0, 0] {
         assert_eq!(sent(&mut origin, at(0)).len(), expected);
         origin.gap(OriginId(7));
@@ -270,8 +270,8 @@ fn repeated_reports_of_a_gap_resend_once_and_shorten_the_timeout() {
 fn batch_whose_outcome_arrived_out_of_order_is_resent_soon() {
     let mut origin = origin();
     origin.options.resend_after_millis = 10_000;
-    origin.opened(OriginId(7), Incarnation(5), Time(0));
-    assert!(origin.push(batch(b"a"), 1, Time(0)) && origin.push(batch(b"b"), 2, Time(0)));
+    origin.opened(OriginId(7), Incarnation(5));
+    assert!(origin.push(batch(b"a"), 1) && origin.push(batch(b"b"), 2));
     assert_eq!(sent(&mut origin, at(0)).len(), 2);
     assert!(origin.outcome(OriginId(7), Seq(2), at(0)).is_none());
     assert!(origin.outcome(OriginId(7), Seq(1), at(0)).is_some());

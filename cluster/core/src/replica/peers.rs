@@ -294,10 +294,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             PeerMessage::Opened {
                 origin,
                 incarnation,
-            } => {
-                let time = self.next_time(now);
-                self.origin.opened(origin, incarnation, time);
-            }
+            } => self.origin.opened(origin, incarnation),
             PeerMessage::Outcome {
                 origin,
                 seq,

@@ -27,8 +27,13 @@ pub(super) const TRAILING: &str = "unexpected trailing bytes";
 /// A reader for the bytes after the version byte.
 pub(super) fn versioned<'a>(what: &'static str, bytes: &'a [u8]) -> Result<Reader<'a>, Malformed> {
     let mut reader = Reader::new(what, bytes);
+    check_version(&mut reader)?;
+    Ok(reader)
+}
+
+fn check_version(reader: &mut Reader<'_>) -> Result<(), Malformed> {
     match reader.u8()? {
-        VERSION => Ok(reader),
+        VERSION => Ok(()),
         _ => Err(reader.malformed("unknown version")),
     }
 }
@@ -130,11 +135,29 @@ impl Transaction {
     /// # Errors
     /// Fails if the bytes are malformed or have an unknown version.
     pub fn decode(bytes: &Bytes) -> Result<Self, Malformed> {
-        let mut reader = versioned("transaction", bytes)?;
+        let mut reader = Reader::new("transaction", bytes);
+        let transaction = Self::read(&mut reader, bytes)?;
+        reader.finish(TRAILING)?;
+        Ok(transaction)
+    }
+
+    /// Decodes the transactions of an entry, which has at least one.
+    pub(super) fn decode_all(bytes: &Bytes) -> Result<Vec<Self>, Malformed> {
+        let mut reader = Reader::new("transaction", bytes);
+        let mut all = vec![Self::read(&mut reader, bytes)?];
+        while !reader.is_empty() {
+            all.push(Self::read(&mut reader, bytes)?);
+        }
+        Ok(all)
+    }
+
+    /// `bytes` must be the reader's input.
+    fn read(reader: &mut Reader<'_>, bytes: &Bytes) -> Result<Self, Malformed> {
+        check_version(reader)?;
         let mut transaction = Self::default();
         for _ in 0..reader.u32()? {
             let tag = reader.u8()?;
-            let row = read_row_key(&mut reader, bytes)?;
+            let row = read_row_key(reader, bytes)?;
             transaction.preconditions.push(match tag {
                 ABSENT => Precondition::Absent(row),
                 PRESENT => Precondition::Present(row),
@@ -145,17 +168,16 @@ impl Transaction {
         for _ in 0..reader.u32()? {
             transaction.writes.push(match reader.u8()? {
                 PUT => Write::Put {
-                    row: read_row_key(&mut reader, bytes)?,
-                    value: bytes.slice_ref(read_bytes(&mut reader)?),
+                    row: read_row_key(reader, bytes)?,
+                    value: bytes.slice_ref(read_bytes(reader)?),
                 },
                 DELETE => Write::Delete {
-                    row: read_row_key(&mut reader, bytes)?,
+                    row: read_row_key(reader, bytes)?,
                 },
                 LEAP => Write::Leap(Version(reader.u64()?)),
                 _ => return Err(reader.malformed("unknown write")),
             });
         }
-        reader.finish(TRAILING)?;
         Ok(transaction)
     }
 }

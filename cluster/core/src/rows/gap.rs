@@ -58,15 +58,14 @@ impl RowGap {
         following.map_while(|row| Self::of(&row.change())).collect()
     }
 
-    /// Whether an encoded transaction writes or deletes reports and no other rows.
-    pub(crate) fn are_all_writes_of(transaction: &Bytes) -> bool {
+    /// Whether a transaction writes or deletes reports and no other rows.
+    pub(crate) fn are_all_writes_of(transaction: &Transaction) -> bool {
         let is_report = |write: &Write| match write {
             Write::Put { row, .. } | Write::Delete { row } => {
                 matches!(row.kind, KIND | MISSED_COPIES_KIND)
             }
             Write::Leap(_) => false,
         };
-        Transaction::decode(transaction)
-            .is_ok_and(|it| !it.writes.is_empty() && it.writes.iter().all(is_report))
+        !transaction.writes.is_empty() && transaction.writes.iter().all(is_report)
     }
 }

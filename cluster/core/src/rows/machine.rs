@@ -1,8 +1,9 @@
-//! The state machine for rows. Each batch is one transaction.
+//! The state machine for rows. Each command is a transaction with its own result.
 //!
 //! Rows are copied out of their entry, so they pin no log segment or buffer. A checkpoint iterates
 //! over a snapshot of the persistent map and never sees later writes.
 
+use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::ops::RangeInclusive;
 
@@ -12,6 +13,7 @@ use super::codec::{self, TRAILING, VERSION};
 use super::diff::Diff;
 use super::table::RowTable;
 use super::{Change, Committed, Precondition, Row, RowKey, Transaction, Version, Write};
+use crate::broken;
 use crate::ids::{BodyLocation, Instant, NodeId, Term};
 use crate::machine::{
     ApplyMeta, Bodies, CheckpointWriter, Context, LiveRef, Machine, Malformed, NoClient,
@@ -28,8 +30,8 @@ const ROWS: u8 = 2;
 pub struct Rows {
     rows: RowTable,
     last: Version,
-    /// The result of the last applied transaction, until it is taken.
-    committed: Option<Committed>,
+    /// The results of the last applied entry's transactions, until they are taken.
+    committed: VecDeque<Committed>,
     checkpoint: Option<Box<Snapshot>>,
     restoring: Option<u64>,
     /// The highest version of a row that was read from a checkpoint.
@@ -111,9 +113,12 @@ impl Rows {
         }
     }
 
-    /// Removes and returns the result of the last applied transaction.
+    /// Removes and returns the next result of the last applied entry.
     pub fn take_committed(&mut self) -> Option<Committed> {
-        self.committed.take()
+        match broken!("group_results_swapped") {
+            true => self.committed.pop_back(),
+            false => self.committed.pop_front(),
+        }
     }
 
     /// The first precondition of `transaction` that does not hold.
@@ -199,8 +204,11 @@ impl Machine for Rows {
         payload: &Bytes,
         context: &mut Context<'_, Change>,
     ) -> Result<(), Malformed> {
-        let transaction = Transaction::decode(payload)?;
-        self.committed = Some(self.transact(&transaction, context.effects));
+        self.committed.clear();
+        for transaction in Transaction::decode_all(payload)? {
+            let committed = self.transact(&transaction, context.effects);
+            self.committed.push_back(committed);
+        }
         Ok(())
     }
 

@@ -127,7 +127,7 @@ impl Delivery {
             merge(&mut self.settles);
             let runs = &self.settles;
             let write = |out: &mut _| command::encode_settle(out, queue, runs);
-            context.proposals.push(write);
+            context.proposals.push_deferrable(write);
             context.urgent |= deduplicates_while_queued;
             self.settles.clear();
             self.settles.shrink_to(KEPT_RUNS);

@@ -16,7 +16,7 @@ const SHARD: ShardId = ShardId(1);
 const PAUSE_MILLIS: u64 = 1_400;
 
 /// Fully linked nodes that all have replicas, and the position of the shard's leader.
-fn cluster(count: usize, version: u32) -> (Net, usize) {
+pub(super) fn cluster(count: usize, version: u32) -> (Net, usize) {
     let ids = (1..=count as u64).map(NodeId).collect();
     let mut net = Net::founded_by(ids, count as u64, 1);
     for one in 0..count {
