@@ -10,7 +10,7 @@ use super::global::Pruned;
 use super::links::has_upstreams;
 use super::{Action, Links, Planner, UnitPlan};
 use crate::definitions::changes::{self, BindingEnd};
-use crate::definitions::mqtt::is_session_name;
+use crate::definitions::mqtt::{SHARED_PREFIX, is_session_name};
 use crate::definitions::shard_choice::ShardChooser;
 use crate::definitions::{
     BindingKey, DeclareQueue, DestinationKind, ExchangeKind, ExchangeRow, IncarnationRow,
@@ -256,6 +256,24 @@ impl VhostImport<'_> {
         kind == DestinationKind::Queue && self.wanted.sessions_in_use.contains(destination)
     }
 
+    /// The groups that would have no member, because only sessions in use were in them. Their
+    /// queues are created for the messages that may follow, but only a new member binds them.
+    fn abandoned_groups(&self) -> BTreeSet<&str> {
+        let (mut left, mut joined) = (BTreeSet::new(), BTreeSet::new());
+        let bindings = self.wanted.bindings.values();
+        for member in bindings.filter(|it| it.source.as_bytes().starts_with(SHARED_PREFIX)) {
+            match self.is_session_in_use(member.destination_kind, &member.destination) {
+                true => left.insert(member.source.as_str()),
+                false => joined.insert(member.source.as_str()),
+            };
+        }
+        left.retain(|group| {
+            let has_member = |it: &Vhost| it.bindings_of_source(group.as_bytes()).next().is_some();
+            !joined.contains(group) && !self.present.is_some_and(has_member)
+        });
+        left
+    }
+
     /// Plans the import of one queue. Returns whether a queue of this name exists afterwards.
     fn queue(
         &self,
@@ -376,6 +394,7 @@ impl VhostImport<'_> {
 
     fn bindings(&self, left_out: &LeftOut<'_>, unit: &mut UnitPlan) {
         let existing = self.existing_bindings();
+        let abandoned = self.abandoned_groups();
         let (mut of_exclusive_queues, mut of_sessions) = (0, 0);
         for (row, binding) in &self.wanted.bindings {
             if self.is_of_exclusive_queue(binding) {
@@ -384,7 +403,7 @@ impl VhostImport<'_> {
                 && !existing.contains(row)
             {
                 of_sessions += 1;
-            } else {
+            } else if !abandoned.contains(binding.destination.as_str()) || existing.contains(row) {
                 self.binding(row, binding, (&existing, left_out), unit);
             }
         }
@@ -396,8 +415,8 @@ impl VhostImport<'_> {
         }
         if of_sessions > 0 {
             unit.notes.push(format!(
-                "skipped {of_sessions} MQTT subscriptions in vhost '{}', because their clients have \
-                 been connected since and may have ended them; `--resubscribe` adds them",
+                "skipped {of_sessions} MQTT subscriptions in vhost '{}', because their clients \
+                 have been connected since and may have ended them; `--resubscribe` adds them",
                 self.name
             ));
         }

@@ -12,7 +12,7 @@ use super::contents::{VhostImport, file_key};
 use super::links::delete_link_parameter;
 use super::policies::delete_policy;
 use super::{Action, Planner, UnitPlan};
-use crate::definitions::mqtt::is_group_exchange;
+use crate::definitions::mqtt::{SHARED_PREFIX, is_group_exchange};
 use crate::definitions::{DestinationKind, ExchangeKey, RowStore};
 use crate::interchange::{BindingDefinition, ObjectKind, touches_internal};
 use crate::topology::{Binding, Exchange, Queue, Vhost};
@@ -57,6 +57,7 @@ impl VhostImport<'_> {
         let is_pruned_group = |exchange: &Exchange| {
             of_queues
                 && is_group_exchange(&exchange.name, exchange.row.auto_delete)
+                && !self.is_group_in_use(vhost, &exchange.name)
                 && !self.wanted.queues.contains_key(&text(&exchange.name))
         };
         let deleted_exchanges = exchanges(vhost, |exchange| {
@@ -68,13 +69,17 @@ impl VhostImport<'_> {
                 && !self.wanted.exchanges.contains_key(&text(&exchange.name))
         });
         let deleted_queues = queues(vhost, |queue| {
-            of_queues && queue.is_kept() && !self.wanted.queues.contains_key(&text(&queue.name))
+            of_queues
+                && queue.is_kept()
+                && !self.wanted.queues.contains_key(&text(&queue.name))
+                && !self.is_group_in_use(vhost, &queue.name)
         });
         let deleted_bindings = in_order(vhost, |binding| {
             of_bindings
                 && vhost.keeps(binding)
                 && !touches_internal(vhost, binding)
                 && !self.is_session_in_use(binding.destination_kind, &text(&binding.destination))
+                && !self.is_group_in_use(vhost, &binding.destination)
                 && !self
                     .wanted
                     .bindings
@@ -94,6 +99,14 @@ impl VhostImport<'_> {
             }
             delete_exchange(vhost, &exchange, unit);
         }
+    }
+
+    /// Whether the name belongs to a shared subscription that has a session in use as a member.
+    fn is_group_in_use(&self, vhost: &Vhost, name: &[u8]) -> bool {
+        name.starts_with(SHARED_PREFIX)
+            && vhost
+                .bindings_of_source(name)
+                .any(|it| self.is_session_in_use(it.destination_kind, &it.destination.to_text()))
     }
 
     /// Deletes the bindings to a pruned queue or exchange, even if bindings are not pruned.

@@ -119,6 +119,45 @@ fn session_in_use_keeps_its_own_subscriptions_and_is_not_created_again() {
     }
 }
 
+/// A session whose only subscription is in this group.
+fn member_of(group: &str) -> Definitions {
+    let queue = |name: &str| serde_json::json!({ "vhost": "/", "name": name, "durable": true });
+    let binding = |source: &str, destination: &str| {
+        serde_json::json!({
+            "vhost": "/", "source": source, "destination": destination,
+            "destination_type": "queue", "routing_key": "t",
+        })
+    };
+    let file = serde_json::json!({
+        "vhosts": [{ "name": "/" }],
+        "exchanges": [{
+            "vhost": "/", "name": group, "type": "fanout", "durable": true,
+            "auto_delete": true, "internal": true,
+        }],
+        "queues": [queue(group), queue(SESSION)],
+        "bindings": [binding("amq.topic", group), binding(group, SESSION)],
+    });
+    read(&file.to_string())
+}
+
+#[test]
+fn session_in_use_keeps_its_new_group_and_the_group_that_it_has_left_stays_unbound() {
+    let (left, joined) = ("mqtt-share-left/t", "mqtt-share-joined/t");
+    for options in [OPTIONS, PRUNE] {
+        let mut world = World::new();
+        world.import(&member_of(joined), &OPTIONS);
+        let mut old = member_of(left);
+        let contents = old.contents.get_mut("/").expect("it has the vhost");
+        contents.sessions_in_use.insert(SESSION.to_owned());
+        assert_eq!(world.import(&old, &options).blocked, []);
+
+        let vhost = world.topology.vhost("/").expect("it was imported");
+        let bound = BTreeSet::from_iter(vhost.bindings().map(|it| it.destination.to_text()));
+        assert_eq!(Vec::from_iter(bound), [joined, SESSION]);
+        assert_eq!(vhost.queues().count(), 3);
+    }
+}
+
 #[test]
 fn interrupted_import_leaves_no_session_without_its_subscriptions() {
     let clients = Vec::from_iter((0..1500).map(|it| format!("{it:0>200}")));
