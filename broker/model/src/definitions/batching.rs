@@ -57,11 +57,14 @@ impl TransactionBatcher {
 
     /// Adds replicated changes that share a transaction, unless they are too large for one.
     pub(crate) fn add_together(&mut self, changes: Vec<Transaction>) {
-        let bytes = changes.iter().map(Transaction::encoded_len).sum();
-        self.replicated.make_room(bytes);
-        for change in changes {
-            self.replicated.add(change);
+        let bytes: usize = changes.iter().map(Transaction::encoded_len).sum();
+        let batches = &mut self.replicated;
+        if bytes > TRANSACTION_BYTES_MAX {
+            changes.into_iter().for_each(|it| batches.add(it));
+            return;
         }
+        batches.reserve(bytes);
+        changes.into_iter().for_each(|it| batches.append(it));
     }
 
     pub(crate) fn finish(self) -> impl Iterator<Item = (RowStore, Transaction)> {
@@ -74,7 +77,8 @@ impl TransactionBatcher {
 }
 
 impl StoreBatches {
-    fn make_room(&mut self, bytes: usize) {
+    /// Counts these bytes, in a new transaction if the open one has no room for them.
+    fn reserve(&mut self, bytes: usize) {
         let limit = if self.done.is_empty() {
             TRANSACTION_BYTES_MAX
         } else {
@@ -83,12 +87,15 @@ impl StoreBatches {
         if self.bytes + bytes > limit {
             self.close();
         }
+        self.bytes += bytes;
     }
 
     pub fn add(&mut self, change: Transaction) {
-        let bytes = change.encoded_len();
-        self.make_room(bytes);
-        self.bytes += bytes;
+        self.reserve(change.encoded_len());
+        self.append(change);
+    }
+
+    fn append(&mut self, change: Transaction) {
         for precondition in change.preconditions {
             if let Precondition::Present(row) = &precondition
                 && (self.written.contains(row) || !self.present.insert(row.clone()))

@@ -352,8 +352,8 @@ struct UnitPlan {
     /// A reason to skip the whole unit that none of its objects has caused.
     blocked: Option<String>,
     puts: TransactionBatcher,
-    /// The changes that create each MQTT session, by its queue. They share a transaction, because a
-    /// client that finds the queue is told that it has its subscriptions.
+    /// The changes that create each MQTT session, by its queues' name without the QoS. They share a
+    /// transaction, because a client that finds a queue is told that it has its subscriptions.
     new_sessions: BTreeMap<String, Vec<Transaction>>,
     /// New exchanges that an existing policy federates, with their bindings. Creating such an
     /// exchange starts its link, so they get transactions of their own after `puts`.

@@ -338,7 +338,7 @@ impl VhostImport<'_> {
         }
         unit.entry(kind, name, Action::Create, "");
         match is_session_name(name.as_bytes()) {
-            true => drop(unit.new_sessions.insert(name.to_owned(), vec![piece])),
+            true => new_session(unit, name).push(piece),
             false => unit.puts.add(RowStore::Replicated, piece),
         }
         true
@@ -474,7 +474,7 @@ impl VhostImport<'_> {
         };
         let is_federated = self.starts_link(&wanted.source)
             || (!to_queue && self.starts_link(&wanted.destination));
-        let session = unit.new_sessions.get_mut(&wanted.destination);
+        let session = unit.new_sessions.get_mut(without_qos(&wanted.destination));
         match session.filter(|_| to_queue && !is_federated) {
             Some(changes) => changes.push(piece),
             None => unit.batch(is_federated).add(store, piece),
@@ -554,6 +554,18 @@ impl VhostImport<'_> {
             Some(arguments::queue_kind(self.default_kind, &wanted))
         })
     }
+}
+
+/// The changes that create the session of this queue.
+fn new_session<'a>(unit: &'a mut UnitPlan, queue: &str) -> &'a mut Vec<Transaction> {
+    let name = without_qos(queue).to_owned();
+    unit.new_sessions.entry(name).or_default()
+}
+
+/// The part of the name that RabbitMQ's two queues of an MQTT session share.
+fn without_qos(queue: &str) -> &str {
+    let stem = queue.strip_suffix("qos0");
+    stem.or_else(|| queue.strip_suffix("qos1")).unwrap_or(queue)
 }
 
 fn unknown(wanted: &ExchangeDefinition) -> Exception {

@@ -171,3 +171,24 @@ fn interrupted_import_leaves_no_session_without_its_subscriptions() {
     }
     assert_eq!(world.topology.queues().count(), clients.len());
 }
+
+#[test]
+fn interrupted_import_leaves_no_large_session_with_only_one_of_its_queues() {
+    let clients = Vec::from_iter((0..8).map(|it| format!("{it:0>200}")));
+    let keys = Vec::from_iter((0..250).map(|it| format!("{it:0>200}")));
+    let mut file = sessions(&clients, &Vec::from_iter(keys.iter().map(String::as_str)));
+    let queues = &mut file.contents.get_mut("/").expect("it has the vhost").queues;
+    for (name, queue) in queues.clone() {
+        queues.insert(name.replace("qos1", "qos0"), queue);
+    }
+    let mut world = World::new();
+    let plan = world.plan(&file, &OPTIONS);
+    assert!(plan.transactions.len() > 2);
+    for planned in &plan.transactions {
+        world.commit(planned.store, &planned.transaction);
+        let vhost = world.topology.vhost("/").expect("it comes first");
+        let expected = keys.len() * vhost.queues().count();
+        assert_eq!(2 * vhost.bindings().count(), expected);
+    }
+    assert_eq!(world.topology.queues().count(), 2 * clients.len());
+}
