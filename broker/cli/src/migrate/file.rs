@@ -93,14 +93,16 @@ pub(super) fn remove_temporary_queues(file: &mut Value) -> usize {
     removed.len()
 }
 
-/// The vhost and the name of each queue of an MQTT session.
-pub(super) fn sessions(file: &mut Value) -> impl Iterator<Item = (String, String)> {
+/// Removes the MQTT sessions and shared subscriptions of each vhost that already has one of those
+/// sessions. Returns the number of removed session queues that are not present.
+pub(super) fn remove_sessions(
+    file: &mut Value,
+    is_present: impl Fn(&(String, String)) -> bool,
+) -> usize {
     let queues = section(file, "queues").iter().map(|it| key(it, "name"));
-    queues.filter(|it| is_session_name(it.1.as_bytes()))
-}
-
-/// Removes the queues, exchanges and bindings of MQTT sessions and shared subscriptions.
-pub(super) fn remove_sessions(file: &mut Value) {
+    let sessions = queues.filter(|it| is_session_name(it.1.as_bytes()));
+    let (present, missing): (Vec<_>, Vec<_>) = sessions.partition(is_present);
+    let vhosts = BTreeSet::from_iter(present.into_iter().map(|it| it.0));
     let fields = [
         ("queues", "name"),
         ("exchanges", "name"),
@@ -109,9 +111,11 @@ pub(super) fn remove_sessions(file: &mut Value) {
     for (list, field) in fields {
         section(file, list).retain(|it| {
             let name = it[field].as_str().unwrap_or_default().as_bytes();
-            !is_session_name(name) && !name.starts_with(SHARED_PREFIX)
+            let is_of_mqtt = is_session_name(name) || name.starts_with(SHARED_PREFIX);
+            !is_of_mqtt || !vhosts.contains(it["vhost"].as_str().unwrap_or_default())
         });
     }
+    missing.iter().filter(|it| vhosts.contains(&it.0)).count()
 }
 
 #[cfg(test)]
@@ -120,6 +124,17 @@ mod tests {
 
     fn binding(source: &str, kind: &str, destination: &str) -> Value {
         json!({ "source": source, "destination_type": kind, "destination": destination })
+    }
+
+    #[test]
+    fn sessions_are_removed_only_from_a_vhost_that_has_one_of_them() {
+        let queue = |vhost: &str, name: &str| json!({ "vhost": vhost, "name": name });
+        let (first, second) = ("mqtt-subscription-aqos1", "mqtt-subscription-bqos1");
+        let kept = [queue("copied", "q"), queue("new", first)];
+        let removed = [queue("copied", first), queue("copied", second)];
+        let mut file = json!({ "queues": [kept[0], kept[1], removed[0], removed[1]] });
+        let missing = remove_sessions(&mut file, |it| it.0 == "copied" && it.1 == first);
+        assert_eq!((missing, &file["queues"]), (1, &json!(kept)));
     }
 
     #[test]

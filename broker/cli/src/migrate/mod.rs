@@ -375,9 +375,11 @@ impl Migration {
         // This is the last step of a migration, which must not revive the sessions that have ended.
         if with_links && options.keep_sessions_in_use {
             let present = self.local.queues().await?;
-            if file::sessions(&mut file).any(|it| present.contains_key(&it)) {
-                file::remove_sessions(&mut file);
-                self.say("note: skipped the MQTT sessions, which an earlier command has copied");
+            if let skipped @ 1.. = file::remove_sessions(&mut file, |it| present.contains_key(it)) {
+                self.say(&format!(
+                    "note: skipped {skipped} queues of MQTT sessions that may have ended in this \
+                     cluster; to copy them, run `warren migrate definitions` without --with-links"
+                ));
             }
         }
         let file = Box::new(std::io::Cursor::new(file.to_string()));

@@ -85,7 +85,7 @@ pub(super) fn describe_left_behind(left: &Queues) -> Option<String> {
     Some(format!(
         "messages stay at the source for {} MQTT sessions that have ended in this cluster or are \
          newer than the migration, such as {example}; to move them, run `warren migrate \
-         definitions` and `move`",
+         definitions` and `move`; a client that has connected to this cluster needs --resubscribe",
         filled.count() + 1
     ))
 }
@@ -305,6 +305,7 @@ mod tests {
             describe_left_behind(&from).is_some()
         });
         assert_eq!(is_loss, [false, true, true]);
+        assert!(describe_left_behind(&from).is_some_and(|it| it.contains("--resubscribe")));
     }
 
     #[test]
