@@ -6,7 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use warren_broker_core::definitions::mqtt::{DEVICES_SINCE, StoreName, addressed_client};
+use warren_broker_core::definitions::mqtt::{
+    DEVICES_SINCE, StoreName, addressed_client, is_session_name,
+};
 use warren_broker_core::interchange::{Contents, Definitions};
 use warren_broker_core::shard::mqtt::{LISTED_MAX, MqttReply, MqttRequest, Query, SessionSummary};
 use warren_broker_core::topology::Vhost;
@@ -15,6 +17,10 @@ use warren_cluster_core::ids::{ShardId, Time};
 
 use super::request;
 use crate::broker::Broker;
+
+/// The queue names that are examined without a yield. They half fill a query of each store.
+const BATCH_NAMES: usize = 8 * LISTED_MAX;
+const UNPROTECTED: &str = "the definitions may undo later subscription changes of MQTT clients";
 
 /// Where definitions come from.
 #[derive(Clone, Copy)]
@@ -45,6 +51,14 @@ pub fn mark_sessions_in_use<'a>(
 ) -> BoxFuture<'a, ()> {
     Box::pin(async move {
         if broker.topology().cluster_version() < DEVICES_SINCE {
+            let mut names = definitions
+                .contents
+                .values()
+                .flat_map(|it| it.queues.keys());
+            if names.any(|it| is_session_name(it.as_bytes())) {
+                let note = format!("not all nodes run version 0.5, so {UNPROTECTED}");
+                definitions.notes.push(note);
+            }
             return;
         }
         let mut silent_shards = BTreeSet::new();
@@ -56,10 +70,8 @@ pub fn mark_sessions_in_use<'a>(
             contents.sessions_in_use = found;
         }
         for shard in silent_shards {
-            definitions.notes.push(format!(
-                "shard {shard} does not respond, so its MQTT clients also get the subscriptions \
-                 that they have ended since"
-            ));
+            let note = format!("shard {shard} does not respond, so {UNPROTECTED}");
+            definitions.notes.push(note);
         }
     })
 }
@@ -73,9 +85,10 @@ async fn find(
     let mut found = BTreeSet::new();
     let mut names = contents.queues.keys().peekable();
     while names.peek().is_some() {
+        tokio::task::yield_now().await;
         // The names of each client's queues, by its store.
         let mut stores = BTreeMap::<_, (_, BTreeMap<Bytes, Vec<&String>>)>::new();
-        for name in names.by_ref().take(LISTED_MAX) {
+        for name in names.by_ref().take(BATCH_NAMES) {
             if let Some((client, _)) = addressed_client(name.as_bytes())
                 && let Some(store) = vhost.mqtt_store(StoreName::of_client(client))
                 && (matches!(origin, Origin::OldCluster) || vhost.queue(name.as_bytes()).is_some())
@@ -86,19 +99,22 @@ async fn find(
             }
         }
         for (store, clients) in stores.into_values() {
-            if silent_shards.contains(&store.row.shard) {
-                continue;
+            let ids = Vec::from_iter(clients.keys().cloned());
+            for some in ids.chunks(LISTED_MAX) {
+                if silent_shards.contains(&store.row.shard) {
+                    break;
+                }
+                let query = Query::Clients(some.to_vec());
+                let reply = request(broker, store, MqttRequest::Inspect(query)).await;
+                let Some(MqttReply::Listing(listing)) = reply else {
+                    silent_shards.insert(store.row.shard);
+                    break;
+                };
+                let sessions = listing.sessions.iter();
+                let in_use = sessions.filter(|it| origin.is_outdated_by(it));
+                let queues = in_use.filter_map(|it| clients.get(&it.client_id));
+                found.extend(queues.flatten().copied().cloned());
             }
-            let query = Query::Clients(clients.keys().cloned().collect());
-            let reply = request(broker, store, MqttRequest::Inspect(query)).await;
-            let Some(MqttReply::Listing(listing)) = reply else {
-                silent_shards.insert(store.row.shard);
-                continue;
-            };
-            let sessions = listing.sessions.iter();
-            let in_use = sessions.filter(|it| origin.is_outdated_by(it));
-            let queues = in_use.filter_map(|it| clients.get(&it.client_id));
-            found.extend(queues.flatten().copied().cloned());
         }
     }
     found
