@@ -25,6 +25,7 @@ interface Props {
 
 interface RestoreOptions {
   without_links?: boolean;
+  resubscribe?: boolean;
   allow_unencrypted?: boolean;
 }
 
@@ -107,6 +108,14 @@ export function DiffDialog({ action, subject, backup, run }: Props) {
             hint="For a rehearsal, or until you have restored the messages"
             initial={Boolean(backup.messages)}
             onChange={(without_links) => setOptions({ ...options, without_links })}
+          />
+        )}
+        {backup && (
+          <Checkbox
+            label="Resubscribe MQTT clients that have been connected since the backup"
+            name="resubscribe"
+            hint="This also adds the subscriptions that they have ended"
+            onChange={(resubscribe) => setOptions({ ...options, resubscribe })}
           />
         )}
         {backup?.warning === "not encrypted" && (
