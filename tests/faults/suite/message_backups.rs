@@ -1,6 +1,7 @@
 //! Tests backups with messages: consistency under load, restores, and damaged files.
 
 mod amqp10;
+mod broadcasts;
 mod mqtt;
 mod restores;
 mod tampering;
@@ -28,6 +29,7 @@ pub(crate) const TESTS: crate::Tests = crate::Tests {
     gate: crate::tests![
         backups_are_incremental_and_a_restore_is_selective_and_repeatable,
         amqp10::bare_message_survives_delay_dead_lettering_stream_shovel_and_restore,
+        broadcasts::backup_shares_the_bodies_of_broadcasts_and_restores_one_queue_or_all,
     ],
     long: crate::tests![
         amqp10::each_incremental_backup_restores_its_own_annotations,

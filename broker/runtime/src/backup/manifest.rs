@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
+use warren_broker_core::shard::backup::SHARED_BODIES_SINCE;
 
 use super::encryption::Key;
 
@@ -14,7 +15,9 @@ const FORMAT_PLAIN: u32 = 1;
 /// It may have messages, and be encrypted without a signature.
 const FORMAT_UNSIGNED: u32 = 2;
 /// It is encrypted and signed.
-const FORMAT: u32 = 3;
+const FORMAT_SIGNED: u32 = 3;
+/// It has messages, which may share their bodies. It is signed if it is encrypted.
+const FORMAT: u32 = 4;
 const DEFINITIONS: &str = "definitions.json";
 const DEFINITIONS_ENCRYPTED: &str = "definitions.json.enc";
 pub(super) const BYTES_LIMIT: u64 = 1 << 20;
@@ -139,10 +142,22 @@ impl Manifest {
     pub(super) fn set_key(&mut self, key: Option<&Key>, cluster_version: u32) {
         self.key = key.map(|it| it.id.clone());
         self.format = match key {
-            Some(_) if cluster_version >= SIGNATURES_SINCE => FORMAT,
+            Some(_) if cluster_version >= SIGNATURES_SINCE => FORMAT_SIGNED,
             Some(_) => FORMAT_UNSIGNED,
             None => FORMAT_PLAIN,
         };
+    }
+
+    /// Lets the messages share their bodies if all nodes can read the result. Must follow
+    /// [`Self::set_key`], with the same cluster version.
+    pub(super) fn allow_shared_bodies(&mut self, cluster_version: u32) {
+        if cluster_version >= SHARED_BODIES_SINCE {
+            self.format = FORMAT;
+        }
+    }
+
+    pub(super) fn shares_bodies(&self) -> bool {
+        self.format >= FORMAT
     }
 
     /// Adds the signature and the checksum, after the last file.
@@ -157,13 +172,16 @@ impl Manifest {
 
     /// Whether its format requires a signature.
     pub(super) fn is_signed(&self) -> bool {
-        self.format >= FORMAT
+        self.format >= FORMAT_SIGNED && self.key.is_some()
     }
 
     /// Whether this backup may refer to the blocks of an `earlier` one. A signed backup does not
     /// build on an unsigned one, because it would vouch for catalogs that may have been replaced.
+    /// A backup in an older format does not build on blocks that its readers may not understand.
     pub(super) fn may_build_on(&self, earlier: &Self) -> bool {
-        self.key == earlier.key && self.is_signed() == earlier.is_signed()
+        self.key == earlier.key
+            && self.is_signed() == earlier.is_signed()
+            && (self.shares_bodies() || !earlier.shares_bodies())
     }
 
     pub(super) fn check_signature(&self, backup: &str, key: &Key) -> Result<(), String> {
@@ -286,6 +304,25 @@ mod tests {
         assert_eq!(forged.label("other", &label), label);
         assert!(Manifest::decode(&signed.encode()).is_ok());
         assert!(Manifest::decode(&forged.encode()).is_err());
+    }
+
+    #[test]
+    fn shared_bodies_raise_the_format_only_after_the_upgrade_and_keep_the_signature() {
+        for key in [None, Some(&Key::new("key"))] {
+            let [old, new] = [SHARED_BODIES_SINCE - 1, SHARED_BODIES_SINCE].map(|version| {
+                let mut manifest = Manifest::default();
+                manifest.set_key(key, version);
+                manifest.allow_shared_bodies(version);
+                manifest.complete("backup", key);
+                Manifest::decode(&manifest.encode()).expect("reads back")
+            });
+            // Version 0.4 refuses every format above 3.
+            assert!(old.format <= 3 && !old.shares_bodies());
+            assert!(new.format > 3 && new.shares_bodies());
+            assert_eq!(new.is_signed(), key.is_some());
+            assert!(key.is_none_or(|it| new.check_signature("backup", it).is_ok()));
+            assert!(new.may_build_on(&old) && !old.may_build_on(&new));
+        }
     }
 
     #[test]

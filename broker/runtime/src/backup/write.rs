@@ -53,7 +53,11 @@ impl Backups {
         let backups = self.clone();
         let export = move || backups.export(&topology, created_ms);
         let (mut manifest, file) = background::spawn(export).await?;
-        manifest.set_key(key.as_ref(), self.broker.topology().cluster_version());
+        let cluster_version = self.broker.topology().cluster_version();
+        manifest.set_key(key.as_ref(), cluster_version);
+        if messages.is_some() {
+            manifest.allow_shared_bodies(cluster_version);
+        }
         let cluster = stamp::file_name(&manifest.cluster_name);
         let name = format!("warren-{cluster}-{}", stamp::of_time(created_ms));
         let marker = self.mark(&name).await?;

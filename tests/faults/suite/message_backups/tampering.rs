@@ -81,7 +81,7 @@ pub(crate) fn replaced_edited_or_renamed_encrypted_backup_is_refused(
     edit_manifest(&backup, without_catalog)?;
     refuses(&name, "signature mismatch")?;
     edit_manifest(&backup, |it| {
-        without(it, r#""signature":""#, "\",").replace(r#""format":3"#, r#""format":2"#)
+        without(it, r#""signature":""#, "\",").replace(r#""format":4"#, r#""format":2"#)
     })?;
     refuses(&name, "cannot be decrypted")?;
     fs::write(backup.join("manifest.json"), original)?;

@@ -71,8 +71,13 @@ impl Backup {
             Request::Status(shard) => (shard, Query::Status { backup }),
             Request::Index(shard, from) => (shard, Query::Index { backup, from }),
             Request::Read(shard, ref ranges) => {
-                let ranges = ranges.clone();
-                (shard, Query::Read { backup, ranges })
+                let query = Query::Read {
+                    backup,
+                    ranges: ranges.clone(),
+                    // A backup during a rolling upgrade does not share bodies.
+                    shares_bodies: backup & 1 == 1,
+                };
+                (shard, query)
             }
             Request::Moment | Request::Check => return None,
         };

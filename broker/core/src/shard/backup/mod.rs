@@ -44,6 +44,9 @@ pub const MESSAGE_BACKUPS_SINCE: u32 = 3;
 /// The cluster version from which leaders answer [`Query::Contents`], and from which a purge lets a
 /// queue receive the messages of a backup again.
 pub const RESTORE_CHECKS_SINCE: u32 = 4;
+/// The cluster version from which leaders send a body once for several queues, and from which all
+/// nodes can read a backup that stores it once.
+pub const SHARED_BODIES_SINCE: u32 = 5;
 /// The maximum number of earlier backups on which a new one can be based.
 const HISTORY_MAX: usize = 64;
 

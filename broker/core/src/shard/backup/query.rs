@@ -15,7 +15,12 @@ pub enum Query {
     Index { backup: u64, from: (QueueId, u64) },
     /// Reads the messages in these ranges. Answered by [`Response::Messages`]. The range of a
     /// stream must be the only one.
-    Read { backup: u64, ranges: Vec<IdRange> },
+    Read {
+        backup: u64,
+        ranges: Vec<IdRange>,
+        /// The response may use [`SavedMessage::copy_of`]. Needs [`super::SHARED_BODIES_SINCE`].
+        shares_bodies: bool,
+    },
     /// Asks for each queue's latest id from a source. Answered by [`Response::Restored`].
     Restored(Vec<(QueueId, u64)>),
     /// Asks how many messages queues hold. Answered by [`Response::Contents`]. Needs
@@ -36,7 +41,8 @@ pub enum Response {
         runs: Vec<Run>,
         next: Option<(QueueId, u64)>,
     },
-    /// The first messages of the ranges, in order: about a megabyte, and at least one.
+    /// The first messages of the ranges, in order: at least one, and about a megabyte without the
+    /// copies.
     Messages(Vec<SavedMessage>),
     /// Each queue's latest restored id. It is 0 for no message, and `None` for a queue that the
     /// shard does not have.
@@ -93,6 +99,9 @@ pub struct SavedMessage {
     pub state: MessageState,
     /// Encoded as [`crate::message::MessageParts`]. Empty if it is corrupt on all replicas.
     pub message: Bytes,
+    /// The position of an earlier message of the same response that has the same bytes. A link
+    /// carries only this position.
+    pub copy_of: Option<u16>,
 }
 
 const DEAD: u8 = 0b100;

@@ -2,9 +2,11 @@
 //!
 //! Invariant: each query examines a bounded number of messages.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
-use warren_cluster_core::ids::{Instant, Time};
+use warren_cluster_core::ids::{BodyLocation, Instant, Time};
 use warren_cluster_core::machine::Context;
 
 use super::{
@@ -29,6 +31,7 @@ const HASHED_BYTES: usize = 16;
 /// A snapshot is released if it collects more annotations of removed messages while it waits for
 /// its cut. It collects none afterwards.
 const UNCUT_ANNOTATION_BYTES_MAX: usize = 32 << 20;
+/// A position in a response must fit into [`SavedMessage::copy_of`].
 pub(in crate::shard) const READ_MESSAGES: usize = 4096;
 pub(in crate::shard) const READ_BYTES: usize = 1 << 20;
 
@@ -142,7 +145,14 @@ impl Shard {
         }
         match (query, cut) {
             (Query::Index { from, .. }, Some(cut)) => Some(self.index(*from, cut)),
-            (Query::Read { ranges, .. }, Some(cut)) => self.read(ranges, cut, context),
+            (
+                Query::Read {
+                    ranges,
+                    shares_bodies,
+                    ..
+                },
+                Some(cut),
+            ) => self.read(ranges, *shares_bodies, cut, context),
             (Query::Status { .. }, _) => Some(Response::Running {
                 history: self.backup.history.iter().copied().collect(),
             }),
@@ -221,6 +231,7 @@ impl Shard {
     fn read(
         &self,
         ranges: &[IdRange],
+        shares_bodies: bool,
         cut: Time,
         context: &mut Context<'_, Effect>,
     ) -> Option<Response> {
@@ -233,12 +244,29 @@ impl Shard {
             let entries = self.entries(range.queue, range.first..=range.last);
             entries.map(|entry| (range.queue, entry))
         });
-        let (mut found, mut bytes) = (Vec::new(), 0);
+        let (mut found, mut bytes) = (Vec::<SavedMessage>::new(), 0);
+        // The queues of a broadcast refer to the same bytes of the log.
+        let mut positions = BTreeMap::<(BodyLocation, u32), u16>::new();
         while found.len() < READ_MESSAGES
-            && bytes < READ_BYTES
             && let Some((queue, entry)) = entries.next()
         {
             let (place, len) = (entry.message.place, entry.message.len);
+            let annotations = self.backup.annotations(queue, entry.id);
+            let may_share = shares_bodies && annotations.is_none();
+            if may_share && let Some(&position) = positions.get(&(place, len)) {
+                let message = found[usize::from(position)].message.clone();
+                found.push(SavedMessage {
+                    queue,
+                    id: entry.id,
+                    state: entry.state(cut),
+                    message,
+                    copy_of: Some(position),
+                });
+                continue;
+            }
+            if bytes >= READ_BYTES {
+                break;
+            }
             let message = context.bodies.get(place, len);
             if message.is_none() && context.bodies.want(queue.0, entry.id, place, len) {
                 let mut next = entries.map(|(_, it)| (it.message.place, it.message.len));
@@ -246,7 +274,10 @@ impl Shard {
                 // The disk reads the next part while this one is being sent.
                 return (!found.is_empty()).then_some(Response::Messages(found));
             }
-            let message = match self.backup.annotations(queue, entry.id) {
+            if may_share && message.is_some() {
+                positions.insert((place, len), found.len() as u16);
+            }
+            let message = match annotations {
                 Some(headers) => message.map(|it| with_headers(&it, headers)),
                 None => message,
             };
@@ -256,6 +287,7 @@ impl Shard {
                 id: entry.id,
                 state: entry.state(cut),
                 message: message.unwrap_or_default(),
+                copy_of: None,
             });
         }
         Some(Response::Messages(found))

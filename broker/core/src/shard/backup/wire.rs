@@ -13,6 +13,8 @@ use crate::ids::QueueId;
 /// A flag beside a run's death code, which says that a digest follows. Messages have annotations
 /// only from cluster version 4, so no older node receives it.
 const ANNOTATED: u8 = 0x80;
+/// Takes the place of a message's length, and says that the position of its original follows.
+const COPY: u32 = u32::MAX;
 
 fn put_numbers(numbers: &[u64], out: &mut impl BufMut) {
     numbers.iter().for_each(|number| out.put_u64_le(*number));
@@ -56,8 +58,12 @@ pub(in crate::shard) fn put_query(query: &Query, out: &mut impl BufMut) {
             out.put_u8(1);
             put_numbers(&[*backup, from.0.0, from.1], out);
         }
-        Query::Read { backup, ranges } => {
-            out.put_u8(2);
+        Query::Read {
+            backup,
+            ranges,
+            shares_bodies,
+        } => {
+            out.put_u8(if *shares_bodies { 5 } else { 2 });
             out.put_u64_le(*backup);
             put_list(ranges, out, |it, out| put_range(it, out));
         }
@@ -81,9 +87,10 @@ pub(in crate::shard) fn query(reader: &mut Reader<'_>) -> Result<Query, Malforme
             backup: reader.u64()?,
             from: position(reader)?,
         },
-        2 => Query::Read {
+        kind @ (2 | 5) => Query::Read {
             backup: reader.u64()?,
             ranges: list(reader, range)?,
+            shares_bodies: kind == 5,
         },
         3 => Query::Restored(list(reader, position)?),
         4 => Query::Contents(list(reader, |reader| reader.u64().map(QueueId))?),
@@ -133,11 +140,39 @@ pub(in crate::shard) fn put_response(response: &Response, buffer: &mut SendBuffe
                 let out = buffer.open();
                 put_numbers(&[saved.queue.0, saved.id], out);
                 out.put_slice(&saved.state.encode());
-                out.put_u32_le(saved.message.len() as u32);
-                buffer.attach(&saved.message);
+                if let Some(original) = saved.copy_of {
+                    out.put_u32_le(COPY);
+                    out.put_u16_le(original);
+                } else {
+                    out.put_u32_le(saved.message.len() as u32);
+                    buffer.attach(&saved.message);
+                }
             }
         }
     }
+}
+
+fn messages(reader: &mut Reader<'_>, whole: &Bytes) -> Result<Vec<SavedMessage>, Malformed> {
+    let mut all = Vec::<SavedMessage>::new();
+    for _ in 0..reader.u32()? {
+        let (queue, id) = position(reader)?;
+        let state = read_state(reader)?;
+        let len = reader.u32()?;
+        let copy_of = (len == COPY).then(|| reader.u16()).transpose()?;
+        let message = match copy_of.map(|at| all.get(usize::from(at))) {
+            None => whole.slice_ref(reader.take(len as usize)?),
+            Some(Some(original)) => original.message.clone(),
+            Some(None) => return Err(reader.malformed("a copy precedes its original")),
+        };
+        all.push(SavedMessage {
+            queue,
+            id,
+            state,
+            message,
+            copy_of,
+        });
+    }
+    Ok(all)
 }
 
 /// The messages of the response are slices of `whole`.
@@ -166,16 +201,7 @@ pub(in crate::shard) fn response(
         4 => Response::Restored(list(reader, |reader| {
             Ok(Some(reader.u64()?).filter(|it| *it != u64::MAX))
         })?),
-        5 => Response::Messages(list(reader, |reader| {
-            let ((queue, id), state) = (position(reader)?, read_state(reader)?);
-            let len = reader.u32()? as usize;
-            Ok(SavedMessage {
-                queue,
-                id,
-                state,
-                message: whole.slice_ref(reader.take(len)?),
-            })
-        })?),
+        5 => Response::Messages(messages(reader, whole)?),
         6 => Response::Contents(list(reader, |reader| {
             Ok(QueueContents {
                 messages: reader.u64()?,

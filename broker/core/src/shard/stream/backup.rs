@@ -52,6 +52,7 @@ pub(in crate::shard) fn read(
                     id,
                     state,
                     message,
+                    copy_of: None,
                 });
             }
         }

@@ -125,6 +125,22 @@ fn snapshot_keeps_the_annotations_of_the_cut_across_changes_removals_and_restart
 }
 
 #[test]
+fn annotated_copy_of_a_broadcast_is_saved_with_its_own_bytes() {
+    let mut rig = Rig::new(true);
+    let queues = [queue_of(0), queue_of(1), queue_of(2)];
+    for queue in queues {
+        rig.create(queue, &QueueOptions::default());
+    }
+    rig.publish(&queues, None, b"m");
+    annotate(&mut rig, 1, "x-a", "own");
+    log(&mut rig, Step::Begin);
+    log(&mut rig, Step::Cut);
+    assert_saved(&mut rig, &["own", "", ""]);
+    let copies = Vec::from_iter(saved(&mut rig).iter().map(|it| it.copy_of));
+    assert_eq!(copies, [None, None, Some(1)]);
+}
+
+#[test]
 fn snapshot_is_released_if_it_collects_too_many_annotations_before_its_cut() {
     let (mut rig, value) = (rig_with(&QueueOptions::default(), ""), "a".repeat(16_000));
     log(&mut rig, Step::Begin);

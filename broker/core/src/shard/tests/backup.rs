@@ -9,8 +9,8 @@ use crate::definitions::{DeadLetterTarget, Overflow, QueueOptions};
 use crate::ids::{Holder, MessageId, SessionId, Token};
 use crate::message::MessageParts;
 use crate::shard::backup::{
-    IdRange, LEASE_MILLIS, MessageState, Query, QueueContents, RESTORE_CHECKS_SINCE, Response,
-    Restore, SavedMessage, Step, encode_restore, encode_step,
+    IdRange, LEASE_MILLIS, MessageState, Query, QueueContents, READ_BYTES, RESTORE_CHECKS_SINCE,
+    Response, Restore, SavedMessage, Step, encode_restore, encode_step,
 };
 use crate::shard::command::encode_upgrade;
 use crate::shard::effect::{DeathReason, Effect, Reply};
@@ -67,8 +67,16 @@ pub(super) fn index(rig: &mut Rig) -> Vec<IdRange> {
 }
 
 fn read_all(rig: &mut Rig) -> Option<Response> {
-    let (backup, ranges) = (BACKUP, index(rig));
-    run_query(rig, Query::Read { backup, ranges })
+    read_with(rig, true)
+}
+
+fn read_with(rig: &mut Rig, shares_bodies: bool) -> Option<Response> {
+    let query = Query::Read {
+        backup: BACKUP,
+        ranges: index(rig),
+        shares_bodies,
+    };
+    run_query(rig, query)
 }
 
 pub(super) fn saved(rig: &mut Rig) -> Vec<SavedMessage> {
@@ -173,6 +181,27 @@ fn index_of_a_long_queue_comes_in_pages_without_gaps() {
     log(&mut rig, Step::Cut);
     let ranges = Vec::from_iter(index(&mut rig).iter().map(|it| (it.first, it.last)));
     assert_eq!(ranges, [(1, 16_384), (16_385, 17_000)]);
+}
+
+#[test]
+fn copies_of_a_broadcast_do_not_count_towards_the_size_of_a_response() {
+    let mut rig = Rig::new(true);
+    let queues = [queue_of(0), queue_of(1), queue_of(2)];
+    for queue in queues {
+        rig.create(queue, &QueueOptions::default());
+    }
+    rig.publish(&queues, None, &vec![7; READ_BYTES]);
+    rig.publish(&queues[2..], None, b"in the next response");
+    rig.commit();
+    log(&mut rig, Step::Begin);
+    log(&mut rig, Step::Cut);
+    let shared = saved(&mut rig);
+    let copies = Vec::from_iter(shared.iter().map(|it| it.copy_of));
+    assert_eq!(copies, [None, Some(0), Some(0)]);
+    assert!(shared.iter().map(|it| it.queue).eq(queues));
+    assert!(shared.iter().all(|it| it.message == shared[0].message));
+    let unshared = Response::Messages(shared[..1].to_vec());
+    assert!(read_with(&mut rig, false) == Some(unshared));
 }
 
 #[test]

@@ -271,7 +271,7 @@ const IDS: IdRange = IdRange {
     last: 8,
 };
 
-fn backup_queries() -> [Input; 5] {
+fn backup_queries() -> [Input; 6] {
     let (backup, from) = (6, (QUEUE, 3));
     let queries = [
         Query::Status { backup },
@@ -279,6 +279,12 @@ fn backup_queries() -> [Input; 5] {
         Query::Read {
             backup,
             ranges: vec![IDS; 2],
+            shares_bodies: false,
+        },
+        Query::Read {
+            backup,
+            ranges: vec![IDS],
+            shares_bodies: true,
         },
         Query::Restored(vec![from]),
         Query::Contents(vec![QUEUE]),
@@ -311,6 +317,12 @@ fn backup_responses() -> [Effect; 7] {
             was_dead_letter: true,
         },
         message: Bytes::from_static(b"message"),
+        copy_of: None,
+    };
+    let copy = SavedMessage {
+        id: 3,
+        copy_of: Some(1),
+        ..saved.clone()
     };
     let responses = [
         Response::NoSnapshot,
@@ -322,7 +334,7 @@ fn backup_responses() -> [Effect; 7] {
             runs: vec![annotated, run],
             next: Some((QUEUE, 9)),
         },
-        Response::Messages(vec![saved; 2]),
+        Response::Messages(vec![saved.clone(), saved, copy]),
         Response::Restored(vec![None, Some(0)]),
         Response::Contents(vec![crate::shard::backup::QueueContents {
             messages: 2,

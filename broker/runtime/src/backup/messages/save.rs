@@ -11,7 +11,7 @@ use warren_broker_core::shard::backup::{MessageState, Query, Response, Run, Save
 use warren_broker_core::topology::Topology;
 use warren_cluster_core::ids::ShardId;
 
-use super::block::{self, BLOCK_BYTES};
+use super::block::Builder;
 use super::catalog::{self, Catalog, SavedQueue, SavedRun, Unsaved};
 use super::length_limit::Limit;
 use super::pack_writer::PackWriter;
@@ -234,7 +234,8 @@ impl Saver<'_> {
         mut unsaved: VecDeque<Unsaved>,
         catalog: &mut Catalog,
     ) -> Result<(), Error> {
-        let (mut open, mut count) = (Vec::new(), 0);
+        let shares_bodies = self.draft.manifest.shares_bodies();
+        let mut builder = Builder::new(shares_bodies);
         while let Some(&(first, _)) = unsaved.front() {
             let mut is_stream = |queue| catalog.queue(queue).is_some_and(|it| it.is_stream);
             let reads_stream = is_stream(first.queue);
@@ -244,6 +245,7 @@ impl Saver<'_> {
             let query = Query::Read {
                 backup: self.snapshot.id,
                 ranges,
+                shares_bodies,
             };
             let messages = match self.snapshot.query_shard(shard, query).await? {
                 Response::Messages(messages) if !messages.is_empty() => messages,
@@ -254,8 +256,9 @@ impl Saver<'_> {
                 }
                 _ => return Err(unexpected(shard)),
             };
-            let bytes: usize = messages.iter().map(|it| it.message.len()).sum();
-            open.reserve(bytes + 32 * messages.len());
+            let originals = messages.iter().filter(|it| it.copy_of.is_none());
+            let bytes: usize = originals.map(|it| it.message.len()).sum();
+            builder.add(&messages);
             for saved in &messages {
                 let run = take_next(&mut unsaved, saved).ok_or_else(|| unexpected(shard))?;
                 if saved.message.is_empty() {
@@ -264,15 +267,13 @@ impl Saver<'_> {
                     self.note_omitted(saved.queue, (1, cause));
                     continue;
                 }
-                block::append(&mut open, saved);
-                count += 1;
                 let block = catalog.blocks.len() as u32;
                 catalog.add(saved.queue, SavedRun { block, ..run });
             }
             self.tracker.count(|it| it.done += messages.len() as u64);
             drop(messages);
-            if open.len() >= BLOCK_BYTES || (unsaved.is_empty() && count > 0) {
-                let (block, count) = (std::mem::take(&mut open), std::mem::take(&mut count));
+            if builder.is_full() || (unsaved.is_empty() && !builder.is_empty()) {
+                let (block, count) = builder.take_block();
                 let place = self.writer.add(block, count).await?;
                 self.tracker.count(|it| it.bytes += place.bytes);
                 catalog.blocks.push(place);
