@@ -12,6 +12,7 @@ pub mod broken;
 mod cases;
 pub mod consensus;
 pub mod dedup;
+mod footprint;
 pub mod ids;
 pub mod inbox;
 pub mod lane;

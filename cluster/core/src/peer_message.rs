@@ -20,6 +20,7 @@ use bytes::{Buf, BufMut, Bytes};
 
 use crate::batch::Outcome;
 use crate::consensus::Message;
+use crate::footprint::cacheable;
 use crate::ids::{Incarnation, Instant, NodeId, Now, OriginId, Seq, ShardId, Term, Time};
 use crate::machine::Malformed;
 use crate::read;
@@ -388,7 +389,7 @@ impl PeerMessage {
             }
             PROPOSE => Self::Propose {
                 known: Version(read::u64(&mut rest)?),
-                entry: detached(std::mem::take(&mut rest), whole),
+                entry: cacheable(std::mem::take(&mut rest), whole),
             },
             OPENED | RESEND | CLOSED => {
                 let origin = OriginId(read::u64(&mut rest)?);

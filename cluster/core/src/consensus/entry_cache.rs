@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - Indexes ascend without gaps after `base`, the last discarded entry.
-//! - `bytes` is the total size of the kept entries.
+//! - `bytes` is the memory of the kept entries, including their overhead.
 //! - The lane transfers snapshot contents separately. The library is given a snapshot only after
 //!   the receiver has the contents.
 
@@ -13,6 +13,7 @@ use raft::prelude::{ConfState, Entry, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 
 use super::{Members, SnapshotOf, Start};
+use crate::footprint;
 use crate::ids::{Index, ReplicaId};
 
 /// The bytes of applied entries that are always kept, for a peer that falls slightly behind.
@@ -20,8 +21,6 @@ const KEPT_BYTES_MIN: u64 = 2 << 20;
 /// The maximum bytes of applied entries that are kept for a lagging peer. A peer that is further
 /// behind gets a snapshot.
 const KEPT_BYTES_MAX: u64 = 32 << 20;
-/// The memory that an entry uses in addition to its data.
-const ENTRY_BYTES: u64 = 96;
 
 pub(super) struct EntryCache {
     base_index: u64,
@@ -104,6 +103,7 @@ impl EntryCache {
             return false;
         };
         self.bytes -= cost(&entry);
+        footprint::shrink(&mut self.entries);
         self.base_index = entry.index;
         self.base_term = entry.term;
         true
@@ -138,7 +138,7 @@ impl EntryCache {
         let metadata = snapshot.get_metadata();
         self.base_index = metadata.index;
         self.base_term = metadata.term;
-        self.entries.clear();
+        self.entries = VecDeque::new();
         self.bytes = 0;
         self.set_members(metadata.get_conf_state());
     }
@@ -256,5 +256,47 @@ impl Storage for EntryCache {
 }
 
 fn cost(entry: &Entry) -> u64 {
-    entry.data.len() as u64 + ENTRY_BYTES
+    footprint::entry_bytes::<Entry>(&entry.data)
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::consensus::{DurableState, Settings};
+    use crate::ids::Term;
+
+    /// The headers with which an entry arrives from its leader.
+    const HEADER_BYTES: usize = 150;
+    const DATA: &[u8] = &[7; 80];
+
+    fn used_bytes(cache: &EntryCache) -> u64 {
+        let buffers = cache.entries.len() * (DATA.len() + HEADER_BYTES);
+        (buffers + cache.entries.capacity() * size_of::<Entry>()) as u64
+    }
+
+    #[test]
+    fn small_entries_stay_within_the_limits_while_a_peer_lags_and_afterwards() {
+        const LAST: Index = Index(200_000);
+        let mut cache = EntryCache::new(Start {
+            replica: ReplicaId(1),
+            hard: DurableState::default(),
+            members: Members::default(),
+            applied: (Index(0), Term(0)),
+            entries: Vec::new(),
+            settings: Settings::default(),
+        });
+        for index in 1..=LAST.0 {
+            cache.append(vec![Entry {
+                index,
+                data: Bytes::from_static(DATA),
+                ..Entry::default()
+            }]);
+            cache.forget_surplus(Index(index), Index(0));
+        }
+        assert!((KEPT_BYTES_MAX / 2..=KEPT_BYTES_MAX).contains(&used_bytes(&cache)));
+        cache.forget_surplus(LAST, LAST);
+        assert!((KEPT_BYTES_MIN / 2..=KEPT_BYTES_MIN).contains(&used_bytes(&cache)));
+    }
 }

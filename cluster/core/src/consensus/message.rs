@@ -14,10 +14,11 @@ use bytes::{Buf, BufMut, Bytes};
 use raft::prelude::{Message as RaftMessage, MessageType, Snapshot};
 
 use super::{Entry, EntryKind, Members};
+use crate::footprint::cacheable;
 use crate::ids::{Index, Instant, ReplicaId, Term};
 use crate::machine::Malformed;
 use crate::read;
-use crate::send_buffer::{SendBuffer, detached};
+use crate::send_buffer::SendBuffer;
 
 const REJECT: u8 = 1;
 const SNAPSHOT: u8 = 2;
@@ -390,7 +391,7 @@ fn read_entry(rest: &mut Bytes, whole: usize) -> Result<Entry, &'static str> {
         term,
         index,
         kind,
-        data: detached(rest.split_to(length), whole),
+        data: cacheable(rest.split_to(length), whole),
     })
 }
 

@@ -18,6 +18,7 @@ use crate::log::check::{Checked, check};
 use crate::log::damage::CorruptionTracker;
 use crate::log::disk::{FileName, Op, Token};
 use crate::log::record::At;
+use crate::send_buffer::detached;
 
 /// The size of the first read at a new location. Each sequential read is four times as large as the
 /// previous one, up to the maximum.
@@ -425,10 +426,8 @@ impl Extents {
                 segment,
                 offset: from,
             };
-            self.insert(
-                place,
-                bytes.slice((from - offset) as usize..(to - offset) as usize),
-            );
+            let extent = bytes.slice((from - offset) as usize..(to - offset) as usize);
+            self.insert(place, detached(extent, bytes.len()));
         }
     }
 

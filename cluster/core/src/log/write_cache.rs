@@ -3,17 +3,15 @@
 //! Invariants:
 //! - Entries are ordered by position, and the oldest is evicted first.
 //! - An entry is never evicted before it is written to its file.
-//! - `bytes` is the total size of the entries.
+//! - `bytes` is the memory of the entries, including their overhead.
 
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 
+use crate::footprint;
 use crate::ids::BodyLocation;
 use crate::log::position::Position;
-
-/// The memory that an entry uses in addition to its bytes.
-const ENTRY_BYTES: u64 = 96;
 
 pub(super) struct WriteCache {
     entries: VecDeque<Entry>,
@@ -61,7 +59,7 @@ impl WriteCache {
     pub(super) fn push(&mut self, place: BodyLocation, bytes: &Bytes) {
         let start = Position::new(place.segment.number(), place.offset);
         debug_assert!(self.entries.back().is_none_or(|last| last.start < start));
-        self.bytes += bytes.len() as u64 + ENTRY_BYTES;
+        self.bytes += footprint::entry_bytes::<Entry>(bytes);
         self.entries.push_back(Entry {
             start,
             bytes: bytes.clone(),
@@ -79,7 +77,8 @@ impl WriteCache {
                 return;
             }
             if let Some(entry) = self.entries.pop_front() {
-                self.bytes -= entry.bytes.len() as u64 + ENTRY_BYTES;
+                self.bytes -= footprint::entry_bytes::<Entry>(&entry.bytes);
+                footprint::shrink(&mut self.entries);
                 self.hint = self.hint.saturating_sub(1);
             }
         }
@@ -112,5 +111,32 @@ impl WriteCache {
         let found = entry.slice(from, len);
         self.hint = index;
         Some(found)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ids::SegmentId;
+
+    const LIMIT_BYTES: usize = 4 << 20;
+    /// The headers with which an entry arrives from its leader.
+    const HEADER_BYTES: usize = 150;
+
+    #[test]
+    fn buffers_and_slots_stay_within_the_limit_with_small_and_then_large_entries() {
+        let (mut cache, mut offset) = (WriteCache::new(LIMIT_BYTES as u64), 0);
+        for (len, count) in [(80, 30_000), (16_000, 300)] {
+            let entry = Bytes::from(vec![7; len]);
+            for _ in 0..count {
+                let segment = SegmentId(1);
+                cache.push(BodyLocation { segment, offset }, &entry);
+                cache.trim(Position::from_u64(u64::MAX));
+                offset += len as u32;
+            }
+            let buffers = cache.entries.len() * (len + HEADER_BYTES);
+            let used = buffers + cache.entries.capacity() * size_of::<Entry>();
+            assert!((LIMIT_BYTES / 2..=LIMIT_BYTES).contains(&used), "{used}");
+        }
     }
 }
