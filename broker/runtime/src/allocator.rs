@@ -29,6 +29,14 @@ const BATCH_DELAY: Duration = Duration::from_millis(10);
 /// One in this many small allocations is counted, so that threads rarely write to the counter.
 const SAMPLE: usize = 64;
 
+/// The allocator of this process, once it is started.
+static STARTED: OnceLock<&'static Allocator> = OnceLock::new();
+
+/// An estimate of the heap memory in use, or `None` if no [`Allocator`] was started.
+pub fn heap_bytes() -> Option<u64> {
+    STARTED.get().map(|it| it.used_bytes())
+}
+
 #[derive(Debug)]
 pub struct Allocator {
     /// The sum of the [`weight`] of all allocations.
@@ -125,6 +133,7 @@ impl Allocator {
         })?;
         let releaser = Releaser::new(started.thread().clone());
         self.releaser.get_or_init(|| releaser);
+        STARTED.get_or_init(|| self);
         Ok(())
     }
 

@@ -83,7 +83,7 @@ pub use crate::status::{CatchUp, DiskStatus, Failures, PeerStatus, ShardHealth, 
 pub use admission::DiskAlarm;
 pub use clock::WALL_CLOCK_GAIN_MILLIS;
 pub use options::Options;
-pub use status::LaneMetrics;
+pub use status::{LaneMemory, LaneMetrics};
 
 use clock::WallClock;
 use commits::CommitTracker;

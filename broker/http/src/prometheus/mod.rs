@@ -5,6 +5,7 @@
 //! - The number of series in `/metrics` does not depend on the number of queues.
 
 mod clients;
+mod memory;
 mod mqtt;
 mod node;
 mod queues;
@@ -33,6 +34,7 @@ use warren_broker_core::topology::Topology;
 use warren_cluster::link::LinkStatus;
 use warren_cluster::task::spawn_blocking;
 use warren_cluster::{LeaderCounts, Status};
+use warren_cluster_core::lane::LaneMemory;
 
 use self::text::Text;
 use warren_runtime::background;
@@ -77,6 +79,7 @@ struct Scrape {
 /// low-priority thread must not hold those locks.
 struct Live {
     status: Status,
+    memory: LaneMemory,
     leads: LeaderCounts,
     links: Vec<LinkStatus>,
     connections: usize,
@@ -236,6 +239,7 @@ impl Live {
     fn of(broker: &Broker) -> Self {
         Self {
             status: broker.lane().status(),
+            memory: broker.lane().inspect(|lane| lane.memory()),
             leads: broker.lane().leader_counts(),
             links: broker.cluster().map(|it| it.links()).unwrap_or_default(),
             connections: broker.sessions().count(),

@@ -16,6 +16,7 @@ pub(super) fn write(scrape: &Scrape, text: &mut Text<'_>) {
     streams(scrape, text);
     super::mqtt::write(scrape, text);
     log(scrape, text);
+    super::memory::write(scrape, text);
     lane(scrape, text);
     shards(scrape, text);
     health(scrape, text);

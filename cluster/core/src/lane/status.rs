@@ -1,6 +1,6 @@
 //! Reports the state of a lane and its shards to the driver.
 
-use super::{Lane, ShardHealth, ShardStatus, rows_at};
+use super::{DEFINITIONS, Lane, ShardHealth, ShardStatus, rows_at};
 use crate::ids::{Index, ShardId};
 use crate::latencies::Latencies;
 use crate::machine::Machine;
@@ -18,6 +18,21 @@ pub struct LaneMetrics {
     pub memory_bytes: u64,
     /// Bytes of inputs and effects that other nodes have not acknowledged.
     pub channel_bytes: u64,
+}
+
+/// The users of a lane's memory. Caches and batches can share a buffer, which then counts for each.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct LaneMemory {
+    pub write_cache_bytes: u64,
+    pub read_cache_bytes: u64,
+    /// The entries that the replicas keep for their peers, or have not applied yet.
+    pub raft_entry_bytes: u64,
+    /// The batches that wait for an outcome, and the unacknowledged inputs and effects.
+    pub in_flight_bytes: u64,
+    /// The number of messages in this node's replicas of durable queues.
+    pub references: u64,
+    /// The number of replicated rows of definitions.
+    pub definition_rows: u64,
 }
 
 impl<M: Machine, T: Copy> Lane<M, T> {
@@ -49,6 +64,24 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             .replicas()
             .map(|it| it.channel_bytes() as u64);
         self.store.metrics(own.chain(hosts).sum())
+    }
+
+    /// Takes time per shard, but not per queue or message.
+    #[must_use]
+    pub fn memory(&self) -> LaneMemory {
+        let log = self.store.log.status();
+        let definitions = &self.rows[DEFINITIONS];
+        let kept = self.queues.iter().map(|it| it.consensus().kept_bytes());
+        let unanswered: usize = self.queues.iter().map(Replica::unanswered_bytes).sum();
+        let batch_bytes = (unanswered + self.held_publishes.bytes()) as u64;
+        LaneMemory {
+            write_cache_bytes: log.recent_bytes,
+            read_cache_bytes: log.read_cache_bytes,
+            raft_entry_bytes: kept.sum::<u64>() + definitions.consensus().kept_bytes(),
+            in_flight_bytes: batch_bytes + self.metrics().channel_bytes,
+            references: log.references,
+            definition_rows: definitions.machine().len() as u64,
+        }
     }
 
     /// The index of a logged shard's durable checkpoint, and the latency in microseconds of the

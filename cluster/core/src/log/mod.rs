@@ -176,6 +176,8 @@ pub struct Status {
     pub read_cache_bytes: u64,
     /// The size of the unlogged shards' entries.
     pub memory_bytes: u64,
+    /// The number of references to bodies on disk.
+    pub references: u64,
     /// The number of completed writes to the main log.
     pub syncs: u64,
 }
@@ -482,6 +484,7 @@ impl Log {
             recent_bytes: self.store.recent.bytes(),
             read_cache_bytes: self.store.extents.bytes(),
             memory_bytes: self.store.memory.bytes(),
+            references: self.references.values().map(|it| it.count).sum(),
             syncs: self.syncs,
         }
     }
