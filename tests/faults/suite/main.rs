@@ -150,6 +150,7 @@ const FEATURES: &[Tests] = &[
     formation::TESTS,
     ledger::PARTIAL_TESTS,
     ledger::SELF_TESTS,
+    ledger::SOAK_TESTS,
     ledger::TESTS,
     links::TESTS,
     links::migration::TESTS,

@@ -80,14 +80,15 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// Gives each future node its own namespace, and these further settings. All its addresses then
-    /// stay the same across restarts.
-    pub(super) fn in_network(
-        mut self,
-        net: &'a Net,
-        settings: Vec<(&'static str, String)>,
-    ) -> Self {
+    /// Gives each future node its own namespace. All its addresses then stay the same across
+    /// restarts.
+    pub(super) fn in_network(mut self, net: &'a Net) -> Self {
         self.net = Some(net);
+        self
+    }
+
+    /// Gives each future node these further settings.
+    pub(super) fn with_settings(mut self, settings: Vec<(&'static str, String)>) -> Self {
         self.settings = settings;
         self
     }

@@ -5,7 +5,7 @@
 //! plan, with the clients of `load.rs` and the nodes of `cluster.rs`. `accounts.rs` and `bounds.rs`
 //! decide the result. `tests/faults/README.md` explains how to replay a seed and how to add a
 //! feature. `devices.rs` has the operations on MQTT sessions. `partial/` applies partial faults
-//! instead of operations.
+//! instead of operations. `soak.rs` repeats the same work, and checks that resources level off.
 
 mod accounts;
 mod amqp;
@@ -23,6 +23,7 @@ mod partial;
 mod plan;
 mod run;
 mod self_tests;
+mod soak;
 mod stomp;
 
 use anyhow::{Result, bail};
@@ -61,6 +62,12 @@ pub(crate) const PARTIAL_TESTS: crate::Tests = crate::Tests {
         1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 19 20 21 22 23 24 25
         26 27 28 29 30 31 32 33 34 35 36 37 38 39 40 41 42 43 44 45 46 47 48 49 50
     ],
+    external: &[],
+};
+
+pub(crate) const SOAK_TESTS: crate::Tests = crate::Tests {
+    gate: crate::tests![soak::soak_notices_steady_growth_but_not_warm_up_or_spikes],
+    long: crate::tests![soak::soak_memory_files_and_disk_level_off],
     external: &[],
 };
 

@@ -19,12 +19,7 @@ impl Run<'_> {
         let size = self.home.size();
         match operation {
             Operation::RollingRestart => {
-                for node in 0..size {
-                    self.home
-                        .run_at(node, "node await-safe-stop --timeout 420", &[0])?;
-                    self.home.stop([node], false)?;
-                    self.home.start([node])?;
-                }
+                (0..size).try_for_each(|node| self.restart(node))?;
                 Ok(Disruption::graceful(2 * size as u64))
             }
             Operation::FullRestart { is_crash } => {
@@ -78,6 +73,14 @@ impl Run<'_> {
             Operation::DisconnectDevices => self.disconnect_devices(),
             Operation::BanDevices => self.ban_devices(),
         }
+    }
+
+    /// One step of a rolling restart.
+    pub(super) fn restart(&mut self, node: usize) -> Result<()> {
+        self.home
+            .run_at(node, "node await-safe-stop --timeout 420", &[0])?;
+        self.home.stop([node], false)?;
+        self.home.start([node])
     }
 
     fn restart_remote(&mut self, is_crash: bool) -> Result<Disruption> {

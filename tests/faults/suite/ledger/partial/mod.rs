@@ -49,7 +49,7 @@ fn run(context: &Context, number: u64) -> Result<()> {
     let backups = Folder::new("ledger-backups")?;
     let [home, remote] =
         ["home", "remote"].map(|it| Cluster::new(context, it, 5672, backups.path()));
-    let mut run = Run::new(flows, home.in_network(&net, settings), remote);
+    let mut run = Run::new(flows, home.in_network(&net).with_settings(settings), remote);
     println!("partial seed {number}: {plan}");
     let result = run.begin(NODES).and_then(|()| {
         run.round_under_load("the faults", |run| {
