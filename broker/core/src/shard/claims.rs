@@ -7,6 +7,9 @@
 //! - A claimed message stays with the claiming holder and is not delivered to another one.
 //! - An unclaimed message that precedes a claimed one was delivered before, and is requeued.
 //! - Holders are restored and removed over several steps, because a node can have a million.
+//!   A claim that arrives once that has begun is [`late`].
+
+mod late;
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -22,6 +25,8 @@ use super::effect::Effect;
 use super::input::{Claim, ClaimedHolder};
 use super::leader::Leader;
 use super::slots::Slot;
+
+pub(super) use late::LateClaims;
 
 /// The nodes that a new leader waits for, and the claims that it has received.
 #[derive(Debug, Default)]
@@ -71,16 +76,15 @@ impl Shard {
         // Requests from an earlier process of the node are obsolete.
         self.leader.pending.forget_node(claim.node);
         self.leader.mqtt.forget_node(claim.node, context.now);
-        self.cancel_previous_owners(&mut claim, context);
-        self.restore_claims(usize::MAX, context);
-        let Some(barrier) = &mut self.leader.barrier else {
-            self.handle_late_claim(&claim, context);
+        let Some(mut barrier) = self.leader.barrier.take_if(|it| !it.is_restoring()) else {
+            self.handle_late_claim(claim, context);
             return;
         };
+        self.cancel_previous_owners(&mut claim.holders, context);
         barrier.nodes.remove(&claim.node);
         barrier.claims.retain(|other| other.node != claim.node);
         barrier.claims.push(claim);
-
+        self.leader.barrier = Some(barrier);
         self.pass_barrier(context);
     }
 
@@ -88,15 +92,17 @@ impl Shard {
     pub(super) fn declare_down(&mut self, node: NodeId, context: &mut Context<'_, Effect>) {
         self.leader.pending.forget_node(node);
         self.leader.mqtt.forget_node(node, context.now);
-        self.restore_claims(usize::MAX, context);
-        if let Some(barrier) = &mut self.leader.barrier {
-            barrier.nodes.remove(&node);
-            barrier.claims.retain(|claim| claim.node != node);
-
-            self.pass_barrier(context);
-            return;
+        self.leader.late_claims.forget(node);
+        match &mut self.leader.barrier {
+            // The node's holders are removed once all are restored.
+            Some(barrier) if barrier.is_restoring() => self.leader.backlog.begin_departure(node),
+            Some(barrier) => {
+                barrier.nodes.remove(&node);
+                barrier.claims.retain(|claim| claim.node != node);
+                self.pass_barrier(context);
+            }
+            None => self.remove_holders_of(node, context.pacing.queues, context),
         }
-        self.remove_holders_of(node, context.pacing.queues, context);
     }
 
     /// Removes up to `limit` holders of a node's sessions. Later steps remove the others.
@@ -127,20 +133,16 @@ impl Shard {
         let mut holders: Vec<_> = barrier.claims.drain(..).flat_map(|it| it.holders).collect();
         holders.sort_by_cached_key(|it| it.queue);
         barrier.restoring = holders.into();
-        self.restore_claims(context.pacing.queues, context);
+        self.restore_claims(context);
     }
 
-    /// Restores the claims on up to `limit` queues, and returns true if more remain. The leader
-    /// starts to act after the last queue.
-    pub(super) fn restore_claims(
-        &mut self,
-        limit: usize,
-        context: &mut Context<'_, Effect>,
-    ) -> bool {
+    /// Restores the claims on this step's share of the queues. The leader starts to act after the
+    /// last queue. Returns true if queues or late claims remain.
+    pub(super) fn restore_claims(&mut self, context: &mut Context<'_, Effect>) -> bool {
         let Some(mut barrier) = self.leader.barrier.take_if(|it| it.is_restoring()) else {
             return false;
         };
-        for _ in 0..limit.min(barrier.restoring.len()) {
+        for _ in 0..context.pacing.queues.min(barrier.restoring.len()) {
             self.restore_first_queue(&mut barrier.restoring, context);
         }
         if !barrier.restoring.is_empty() {
@@ -159,7 +161,7 @@ impl Shard {
         for input in self.leader.pending.take_awaiting_claims() {
             self.receive_input(input, context);
         }
-        false
+        !self.leader.late_claims.is_empty()
     }
 
     fn restore_first_queue(
@@ -178,22 +180,6 @@ impl Shard {
                     delivery.settle_claims(&slot.queue, &mut self.leader.sessions);
                     self.leader.serve_restored(at, slot);
                 }
-            }
-        }
-    }
-
-    /// Handles the claim of a node that was declared down or has restarted. Messages that were
-    /// redelivered in the meantime stay with their new holders.
-    fn handle_late_claim(&mut self, claim: &Claim, context: &mut Context<'_, Effect>) {
-        self.remove_holders_of(claim.node, usize::MAX, context);
-        for holding in &claim.holders {
-            if let Some(at) = self.restore_holder(holding, context)
-                && let Some(slot) = self.slots.at_mut(at)
-                && let Some(delivery) = &mut slot.delivery
-            {
-                delivery.claim_late(holding.holder, &holding.held);
-                delivery.remove_if_unused(holding.holder, slot.queue.id, &mut self.leader.sessions);
-                self.leader.serve_restored(at, slot);
             }
         }
     }

@@ -24,7 +24,7 @@ use super::Shard;
 use super::backlog::Backlog;
 use super::backup::Serving;
 use super::browse::Listings;
-use super::claims::Barrier;
+use super::claims::{Barrier, LateClaims};
 use super::command;
 use super::configure::Reconfiguring;
 use super::dead_letter::Forwarding;
@@ -52,6 +52,8 @@ pub(super) struct Leader {
     pub(super) barrier: Option<Barrier>,
     /// The claims are restored, so the leader may deliver and respond.
     pub(super) is_serving: bool,
+    /// Deliveries pause while one of these claims is being restored.
+    pub(super) late_claims: LateClaims,
     /// The leader is transferring its leadership and has logged its delivery marks. It delivers
     /// nothing more in this term.
     pub(super) resigned: bool,
@@ -98,6 +100,11 @@ impl Leader {
             delivery.active = true;
             self.active.push(slot);
         }
+    }
+
+    /// The number of queues that are to be served at the end of the step.
+    pub(super) fn active_queues(&self) -> usize {
+        self.active.len()
     }
 
     /// Schedules the queue to be served as bulk work, which may take several steps.
@@ -181,6 +188,7 @@ impl Leader {
     /// Whether inputs that the leader has received still have to take effect.
     pub(super) fn has_parked(&self) -> bool {
         !self.is_serving
+            || !self.late_claims.is_empty()
             || self.pending.has_creating()
             || self.pending.has_ready()
             || !self.active.is_empty()
@@ -241,6 +249,22 @@ impl Shard {
         }
         self.leader.forwarding.recover(&self.slots, &self.outbox);
         self.raise_barrier(nodes, context);
+    }
+
+    /// Makes bulk work of the queues that were activated after the first `count`.
+    pub(super) fn defer_active_from(&mut self, count: usize) {
+        for at in self.leader.active.split_off(count) {
+            let Some(slot) = self.slots.at_mut(at) else {
+                continue;
+            };
+            // `drop-head` must not drop a message that a consumer would take now.
+            if self.leader.timers.check_length(slot) {
+                self.leader.active.push(at);
+            } else if let Some(delivery) = &mut slot.delivery {
+                delivery.active = false;
+                self.leader.defer(at, delivery);
+            }
+        }
     }
 
     pub(super) fn become_follower(&mut self) {

@@ -240,6 +240,7 @@ impl Machine for Shard {
         self.leader.forwarding.is_busy()
             || self.leader.backlog.is_busy()
             || self.retired.remaining() > 0
+            || !self.leader.late_claims.is_empty()
             || self
                 .leader
                 .barrier

@@ -52,6 +52,10 @@ impl Shard {
             }
             return;
         }
+        if self.leader.late_claims.delays(&input) {
+            self.leader.pending.await_claims(input);
+            return;
+        }
         if let Some(queue) = input.queue()
             && let Some(parked) = self.leader.pending.awaiting_create(queue)
         {

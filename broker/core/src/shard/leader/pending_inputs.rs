@@ -18,7 +18,7 @@ const AWAITING_CLAIMS_MAX: usize = 1 << 22;
 
 #[derive(Debug, Default)]
 pub(in crate::shard) struct PendingInputs {
-    /// Inputs that arrived before the leader had all claims.
+    /// Inputs that arrived before the leader had restored all claims, or their node's late claim.
     awaiting_claims: VecDeque<Input>,
     creating: BTreeMap<QueueId, Creating>,
     /// Inputs to handle at the end of the step.

@@ -22,8 +22,11 @@ impl Shard {
     /// Ends a step. The order of the phases is explained inside.
     pub(in crate::shard) fn finish_step(&mut self, context: &mut Context<'_, Effect>) {
         self.leader.reconfiguring.begin_step();
-        let is_restoring =
-            !self.leader.is_serving && self.restore_claims(context.pacing.queues, context);
+        let is_restoring = if self.leader.is_serving {
+            !self.leader.late_claims.is_empty() && self.restore_late_claims(context)
+        } else {
+            self.restore_claims(context)
+        };
         if !self.leader.is_serving || context.leadership.is_none() {
             // Without all claims and a lease, only new queues and options may proceed.
             self.leader.wake = is_restoring.then_some(context.now.mono);
@@ -33,6 +36,12 @@ impl Shard {
             return;
         }
         self.handle_ready_inputs(context);
+        if is_restoring {
+            // Publishes do not wait for a late claim, so new options cannot wait either.
+            self.leader.reconfiguring.propose(context);
+            self.leader.wake = Some(context.now.mono);
+            return;
+        }
         // Deliveries precede the timers, so that a waiting consumer gets a message before it
         // expires or is dropped for a length limit.
         if self.leader.backlog.is_busy() {

@@ -23,7 +23,7 @@ use crate::definitions::mqtt::StoreOptions;
 use crate::ids::{Holder, QueueId, SessionId, Token};
 use crate::shard::Shard;
 use crate::shard::effect::{Effect, Reply};
-use crate::shard::input::Claim;
+use crate::shard::input::ClaimedHolder;
 use crate::shard::leader::answer;
 use crate::shard::queue::Queue;
 use crate::shard::timers::deadlines::{Deadlines, earlier};
@@ -429,10 +429,9 @@ impl Shard {
     /// Cancels the claimed consumers of connections that have missed their takeover.
     pub(in crate::shard) fn cancel_previous_owners(
         &self,
-        claim: &mut Claim,
+        holders: &mut Vec<ClaimedHolder>,
         context: &mut Context<'_, Effect>,
     ) {
-        let holders = &mut claim.holders;
         for it in holders.extract_if(.., |it| self.has_other_owner(it.queue, it.holder)) {
             cancel(it.queue, it.holder, context);
         }

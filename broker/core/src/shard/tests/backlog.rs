@@ -1,5 +1,7 @@
 //! Tests that broadcasts and failovers take bounded steps, and that back-pressure loses nothing.
 
+mod late_claims;
+
 use warren_cluster_core::batch::Batch;
 use warren_cluster_core::ids::NodeId;
 use warren_cluster_core::machine::Admission;
