@@ -185,9 +185,15 @@ pub struct Outputs<E, T> {
     /// The changed rows, per shard and in version order. After a start, the first entry contains
     /// all existing rows.
     pub changes: Vec<(ShardId, Vec<Change>)>,
-    /// The version of the definitions, if `changes` contains a complete state after a start or an
+    /// The version of the definitions, if `changes` completes their state after a start or an
     /// install. The rows cannot show that version if the last change was a delete.
     pub restored: Option<Version>,
+    /// A chunk of the changes that a large install of shard 0 will make. It follows this step's
+    /// `changes`. The driver must not act on the chunks before the step that sets `restored`, whose
+    /// `changes` have the rest. The lane then asks for the queues of all shards that it leads.
+    pub staged: Vec<Change>,
+    /// The chunks of earlier steps will never take effect, because their install was abandoned.
+    pub discards_staged: bool,
     /// The results of transactions. `None` means that the lane refused the transaction, because it
     /// is shutting down or the log is full, or that [`WaitFor::Routers`] has timed out.
     pub committed: Vec<(T, Option<Committed>)>,
@@ -230,6 +236,8 @@ impl<E, T> Default for Outputs<E, T> {
         Self {
             changes: Vec::new(),
             restored: None,
+            staged: Vec::new(),
+            discards_staged: false,
             committed: Vec::new(),
             caught_up: Vec::new(),
             outcomes: Vec::new(),
@@ -255,6 +263,8 @@ impl<E, T> Outputs<E, T> {
     pub fn is_empty(&self) -> bool {
         self.changes.is_empty()
             && self.restored.is_none()
+            && self.staged.is_empty()
+            && !self.discards_staged
             && self.committed.is_empty()
             && self.caught_up.is_empty()
             && self.outcomes.is_empty()
@@ -277,6 +287,8 @@ impl<E, T> Outputs<E, T> {
     pub fn clear(&mut self) {
         self.changes.clear();
         self.restored = None;
+        self.staged.clear();
+        self.discards_staged = false;
         self.committed.clear();
         self.caught_up.clear();
         self.outcomes.clear();

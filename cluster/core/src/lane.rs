@@ -268,6 +268,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         self.send_messages(now, outputs);
         Ok(has_background_work
             || self.store.log.wants_work()
+            || self.installs.is_staging()
             || !self.dirty.is_empty()
             || self.repairs.has_work(&self.store.log))
     }

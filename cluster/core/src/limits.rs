@@ -18,7 +18,8 @@ pub struct Limits {
     /// The bytes of committed entries that one step applies. Beyond it, each shard applies only a
     /// little more.
     pub step_apply_bytes: usize,
-    /// The number of queues that the bulk work of all shards may visit in one step.
+    /// The number of queues that the bulk work of all shards may visit in one step. It is also
+    /// the number of rows that an install of shard 0 compares in one step.
     pub step_queues: usize,
     /// A replica that still has to fetch more bytes than this lets smaller replicas overtake it.
     pub large_install_bytes: u64,

@@ -27,7 +27,9 @@ use warren_broker_core::dispatch::work::{Ticket, Work};
 use warren_broker_core::endpoint::event::{Deletion, Event, LOW_ON_MEMORY};
 use warren_broker_core::endpoint::{Env, Peer, ReplyDirectory};
 use warren_broker_core::ids::{QueueId, SessionId};
-use warren_broker_core::node::{Driver as _, LaneInput, LaneOutputs, MissedCopies, NODE, NodeTask};
+use warren_broker_core::node::{
+    Driver as _, LaneInput, LaneOutputs, MissedCopies, NODE, NodeTask, StagedTopology,
+};
 use warren_broker_core::operations::cleanups::Cleanups;
 use warren_broker_core::operations::incarnations::{self, UnreachableNodes};
 use warren_broker_core::operations::mqtt_leftovers::MqttLeftovers;
@@ -103,6 +105,7 @@ pub struct Node {
     /// Tasks that the lane's recent steps have produced, for [`Self::do_chores`].
     noted: Vec<NodeTask>,
     missed_copies: MissedCopies,
+    staged_topology: Option<StagedTopology>,
     cleanups: Cleanups,
     mqtt_leftovers: MqttLeftovers,
     /// For a detailed trace, the work of sessions since the last step.
@@ -205,6 +208,7 @@ impl Node {
             last_session: 0,
             noted: Vec::new(),
             missed_copies: MissedCopies::default(),
+            staged_topology: None,
             cleanups: Cleanups::default(),
             mqtt_leftovers: MqttLeftovers::default(),
             traced_work: None,

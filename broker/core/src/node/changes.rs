@@ -30,19 +30,13 @@ pub(super) fn apply<D: Driver>(
     restored: Option<Version>,
     follow_ups: &mut VecDeque<LaneInput>,
 ) {
-    let stores = || {
-        let known = changes.iter();
-        known.filter_map(|(shard, changes)| Some((RowStore::of_shard(*shard)?, &changes[..])))
-    };
-    let definitions = || stores().filter(|(store, _)| *store == RowStore::Replicated);
-    let replicated = || definitions().flat_map(|(_, changes)| changes);
     let mut is_fenced = false;
     let mut next = driver.topology();
     // The first changes after a start contain all rows. They schedule no updates of options or
     // permissions. Each new leader is sent all its queues anyway.
     let is_first = next.serial() == 0;
     next.set_home(driver.home().node);
-    for (store, changes) in stores() {
+    for (store, changes) in stores(changes) {
         if store == RowStore::Replicated {
             is_fenced |= end_incarnations(driver, &next, changes, follow_ups);
         }
@@ -65,6 +59,45 @@ pub(super) fn apply<D: Driver>(
     if let Some(version) = restored {
         next.reach(version);
     }
+    publish(driver, next, changes, (is_first, is_fenced), follow_ups);
+}
+
+/// Installs a topology that was built in chunks from a checkpoint of shard 0. `notable` are those
+/// of its changes that cause further work. They cause no events, because the leader of shard 0 has
+/// published those.
+pub(super) fn replace(
+    driver: &mut impl Driver,
+    next: Topology,
+    notable: &[(ShardId, Vec<Change>)],
+    follow_ups: &mut VecDeque<LaneInput>,
+) {
+    let before = driver.topology();
+    let mut is_fenced = false;
+    for (store, changes) in stores(notable) {
+        is_fenced |= end_incarnations(driver, &before, changes, follow_ups);
+        let inputs = reconcile::reconcile(&next, store, changes).into_iter();
+        follow_ups.extend(inputs.map(|(shard, input)| Input::Machine { shard, input }));
+    }
+    publish(driver, next, notable, (false, is_fenced), follow_ups);
+}
+
+fn stores(
+    changes: &[(ShardId, Vec<Change>)],
+) -> impl Iterator<Item = (RowStore, &[Change])> + Clone {
+    let known = changes.iter();
+    known.filter_map(|(shard, changes)| Some((RowStore::of_shard(*shard)?, &changes[..])))
+}
+
+/// Makes `next` the node's topology, and schedules the work that its `changes` cause.
+fn publish(
+    driver: &mut impl Driver,
+    next: Topology,
+    changes: &[(ShardId, Vec<Change>)],
+    (is_first, is_fenced): (bool, bool),
+    follow_ups: &mut VecDeque<LaneInput>,
+) {
+    let definitions = || stores(changes).filter(|(store, _)| *store == RowStore::Replicated);
+    let replicated = || definitions().flat_map(|(_, changes)| changes);
     let orphans = definitions().filter_map(|(_, it)| incarnations::orphans(&next, it));
     follow_ups.extend(orphans.map(|transaction| Input::Transact {
         shard: ShardId::LOCAL_DEFINITIONS,
@@ -79,7 +112,7 @@ pub(super) fn apply<D: Driver>(
         schedule_permission_checks(driver, replicated());
         schedule_client_rules(driver, replicated());
     }
-    for (store, changes) in stores() {
+    for (store, changes) in stores(changes) {
         clean_up_ownerless(driver, store, changes, is_ended);
     }
     replicated().for_each(|change| row_gaps::apply(driver, change, follow_ups));
@@ -92,7 +125,7 @@ pub(super) fn apply<D: Driver>(
     }
 }
 
-fn report_unreadable(driver: &mut impl Driver, first: &ApplyError, changes: &[Change]) {
+pub(super) fn report_unreadable(driver: &mut impl Driver, first: &ApplyError, changes: &[Change]) {
     driver.notice(Notice::UnreadableRow(first.to_string()));
     let errors = changes.iter().filter_map(ApplyError::of);
     for error in errors.filter(|it| it != first) {

@@ -38,6 +38,7 @@ mod dead_letters;
 mod missed_copies;
 mod outputs;
 mod row_gaps;
+mod staging;
 
 use std::ops::DerefMut;
 use std::sync::Arc;
@@ -62,6 +63,7 @@ use crate::topology::Topology;
 
 pub use missed_copies::MissedCopies;
 pub use outputs::take;
+pub use staging::StagedTopology;
 
 /// An input of a broker node's lane.
 pub type LaneInput = Input<input::Input, Ticket>;
@@ -104,6 +106,9 @@ pub trait Driver {
     }
 
     fn missed_copies(&mut self) -> impl DerefMut<Target = MissedCopies>;
+
+    /// The next topology, while the node installs a large checkpoint of shard 0.
+    fn staged_topology(&mut self) -> impl DerefMut<Target = Option<StagedTopology>>;
 
     /// Whether this node has that session.
     fn is_open(&self, session: SessionId) -> bool;

@@ -7,7 +7,7 @@ use warren_cluster_core::ids::{ShardId, Term};
 use warren_cluster_core::inbox::{Input, Reconciling};
 
 use super::dead_letters::DeadLetterBatches;
-use super::{Driver, LaneInput, LaneOutputs, NODE, NodeTask, Notice, changes, missed_copies};
+use super::{Driver, LaneInput, LaneOutputs, NODE, NodeTask, Notice, missed_copies, staging};
 use crate::definitions::kind;
 use crate::discards::Discard;
 use crate::dispatch::reconcile;
@@ -25,9 +25,8 @@ pub fn take<D: Driver>(
     outputs: &mut LaneOutputs,
     follow_ups: &mut VecDeque<LaneInput>,
 ) {
-    if !outputs.changes.is_empty() {
-        let restored = outputs.restored.take();
-        changes::apply(driver, &outputs.changes, restored, follow_ups);
+    if !outputs.changes.is_empty() || !outputs.staged.is_empty() || outputs.discards_staged {
+        staging::apply_rows(driver, outputs, follow_ups);
         let mut changes = outputs.changes.iter().flat_map(|(_, changes)| changes);
         if changes.any(|it| {
             matches!(it.row.kind, kind::POLICY | kind::VHOST) || D::cluster_version(it).is_some()

@@ -105,6 +105,8 @@ pub struct Broker {
     node_tasks: NodeTasks,
     /// Only the lane's step uses it, so the lock is never contended.
     missed_copies: Mutex<node::MissedCopies>,
+    /// Only the lane's step uses it, so the lock is never contended.
+    staged_topology: Mutex<Option<node::StagedTopology>>,
 
     // Clients.
     admission: Admission,
@@ -165,6 +167,7 @@ impl Broker {
             operations: Operations::default(),
             node_tasks: NodeTasks::default(),
             missed_copies: Mutex::default(),
+            staged_topology: Mutex::default(),
             admission: Admission::default(),
             logins: Arc::new(logins),
             sessions: Sessions::new(),

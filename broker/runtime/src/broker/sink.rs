@@ -70,6 +70,10 @@ impl Driver for &Broker {
         lock(&self.missed_copies)
     }
 
+    fn staged_topology(&mut self) -> impl DerefMut<Target = Option<node::StagedTopology>> {
+        lock(&self.staged_topology)
+    }
+
     fn is_open(&self, session: SessionId) -> bool {
         self.sessions.find(session).is_some()
     }

@@ -11,12 +11,14 @@ mod bodies;
 mod job;
 mod offers;
 mod schedule;
+mod staging;
 
 use std::collections::BTreeMap;
 
 use self::job::{FetchLimits, Install, Phase, Verdict};
 use self::offers::{Offered, Offers};
 use self::schedule::{History, Load};
+use self::staging::Staging;
 use super::{CatchUp, DEFINITIONS, Lane, queue_at, rows_at};
 use crate::consensus::Members;
 use crate::ids::{Index, Instant, NodeId, Now, ReplicaId, ShardId, Term};
@@ -36,6 +38,8 @@ pub(super) struct Installs<M> {
     offers: Offers,
     deferred: BTreeMap<ShardId, Deferred>,
     history: History,
+    /// The progress of passing a complete checkpoint of shard 0 to the driver.
+    staging: Option<Staging>,
 }
 
 /// An install in progress, for either kind of machine.
@@ -69,6 +73,7 @@ impl<M> Default for Installs<M> {
             offers: Offers::default(),
             deferred: BTreeMap::new(),
             history: History::default(),
+            staging: None,
         }
     }
 }
@@ -76,6 +81,11 @@ impl<M> Default for Installs<M> {
 impl<M> Installs<M> {
     pub(super) fn is_active(&self, shard: ShardId) -> bool {
         self.active.contains_key(&shard)
+    }
+
+    /// Whether a checkpoint of shard 0 is being passed to the driver, which needs further steps.
+    pub(super) fn is_staging(&self) -> bool {
+        self.staging.is_some()
     }
 
     /// Whether the shard's replica installs a checkpoint, or waits for its turn or for disk space.
@@ -185,8 +195,8 @@ impl<M: Machine, T: Copy> Lane<M, T> {
 
     fn begin_install(&mut self, offer: &Offered) {
         let (previous, log) = (self.installs.history.follows_up(offer), &self.store.log);
-        let installing = if let Some(at) = rows_at(offer.shard) {
-            let blank = self.rows[at].blank_state();
+        let installing = if offer.shard == ShardId::DEFINITIONS {
+            let blank = self.rows[DEFINITIONS].blank_state();
             Installing::Rows(Install::new(offer, blank, previous, log))
         } else if let Some(at) = queue_at(offer.shard, &self.options) {
             let blank = self.queues[at].blank_state();
@@ -218,6 +228,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
 
     /// Starts the next install if one may start, and continues all that are in progress.
     pub(super) fn continue_installs(&mut self, now: Now, outputs: &mut Outputs<M::Effect, T>) {
+        self.discard_abandoned_staging(outputs);
         if self.installs.active.is_empty() && self.installs.offers.is_empty() {
             return;
         }
@@ -325,7 +336,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         })
     }
 
-    /// Gives the complete new state to the replica.
+    /// Gives the complete new state to the replica. For shard 0, that can take several calls.
     fn replace_state(&mut self, shard: ShardId, now: Now, outputs: &mut Outputs<M::Effect, T>) {
         let (options, log) = (&self.options, &mut self.store.log);
         match self.installs.active.get_mut(&shard) {
@@ -337,23 +348,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                     it.replace(&mut self.queues[at], log, now, &mut outputs.outcomes);
                 }
             }
-            Some(Installing::Rows(it)) => {
-                if let Some(at) = rows_at(shard) {
-                    let mut before = self.removals.take_definitions();
-                    before.merge(self.rows[at].machine());
-                    let mut settled = Vec::new();
-                    it.replace(&mut self.rows[at], log, now, &mut settled);
-                    // These transactions get no result, because only the replicas that applied them
-                    // know it.
-                    let tickets = settled.into_iter().filter_map(|(wait, _)| wait.ticket());
-                    outputs.committed.extend(tickets.map(|it| (it, None)));
-                    let rows = self.rows[at].machine();
-                    outputs.changes.push((shard, rows.changes_since(&before)));
-                    if shard == ShardId::DEFINITIONS {
-                        outputs.restored = Some(rows.version());
-                    }
-                }
-            }
+            Some(Installing::Rows(_)) => self.stage_definitions(now, outputs),
             None => {}
         }
     }

@@ -44,6 +44,32 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         }
     }
 
+    /// Makes the leaders of all logged shards reconcile as new leaders do. The driver sends no
+    /// inputs for the queues of a staged install, because one step would have to handle them all.
+    pub(super) fn reconcile_again(&mut self, outputs: &mut Outputs<M::Effect, T>) {
+        if !M::RECONCILES {
+            return;
+        }
+        self.recheck_all();
+        // The response to this step's request would skip the earlier pages of the new definitions.
+        if let Some(at) = outputs.reconcile.take() {
+            self.reconciler.leaders.insert(at.shard, at);
+        }
+        for replica in &mut self.queues[1..] {
+            if let Some(term) = replica.serving_term() {
+                replica.forget_reconciled();
+                let shard = replica.shard();
+                let start = Reconciling {
+                    shard,
+                    term,
+                    next: 0,
+                };
+                self.reconciler.leaders.insert(shard, start);
+            }
+        }
+        self.resume_reconciling(outputs);
+    }
+
     /// Requests one page per tick for the background check.
     pub(super) fn request_check(&mut self, outputs: &mut Outputs<M::Effect, T>) {
         if !M::RECONCILES || self.options.shards == 0 {

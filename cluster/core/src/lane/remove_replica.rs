@@ -46,9 +46,14 @@ impl ReplicaRemovals {
         self.active.get(&shard).map(|it| it.replica)
     }
 
-    /// Takes the definitions of removed replicas, from which the driver's next changes must start.
-    pub(super) fn take_definitions(&mut self) -> Rows {
-        std::mem::take(&mut self.definitions)
+    /// The definitions of removed replicas, from which the driver's next changes must start.
+    pub(super) fn definitions(&self) -> &Rows {
+        &self.definitions
+    }
+
+    /// Drops the definitions of removed replicas, because the driver has newer ones.
+    pub(super) fn forget_definitions(&mut self) {
+        self.definitions = Rows::default();
     }
 
     /// Returns true if the shard has a removal in progress. `replica` is then added after it.

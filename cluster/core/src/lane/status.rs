@@ -49,11 +49,14 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         self.queues.iter().all(led) && self.rows.iter().all(led)
     }
 
-    /// Whether the next steps write a checkpoint or measure a segment, which has no output.
+    /// Whether the next steps write a checkpoint, measure a segment or compare the rows of an
+    /// install, which has no output.
     #[must_use]
     pub fn works_without_output(&self) -> bool {
         let log = &self.store.log;
-        (log.checkpoint_shard().is_some() && log.checkpoint_can_write()) || log.is_measuring()
+        (log.checkpoint_shard().is_some() && log.checkpoint_can_write())
+            || log.is_measuring()
+            || self.installs.is_staging()
     }
 
     #[must_use]

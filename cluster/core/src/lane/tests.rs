@@ -9,6 +9,7 @@ mod forced_recovery;
 mod group_commit;
 mod idle;
 mod lone_node;
+mod net_node;
 mod rebuild;
 mod reconnects;
 mod refused_in_part;
@@ -16,6 +17,7 @@ mod remote_queues;
 mod reordering;
 mod routes;
 mod row_catch_up;
+mod staging;
 mod stalled;
 
 use super::*;

@@ -155,6 +155,11 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         self.reconciled = Some(term);
     }
 
+    /// Makes the leader hold batches and inputs until it is reconciled again.
+    pub(crate) fn forget_reconciled(&mut self) {
+        self.reconciled = None;
+    }
+
     /// Whether the leader on this node has reconciled its queues, or does not need to.
     pub(crate) fn may_serve(&self) -> bool {
         !M::RECONCILES

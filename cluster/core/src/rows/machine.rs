@@ -10,7 +10,6 @@ use std::ops::RangeInclusive;
 use bytes::{BufMut, Bytes};
 
 use super::codec::{self, TRAILING, VERSION};
-use super::diff::Diff;
 use super::table::RowTable;
 use super::{Change, Committed, Precondition, Row, RowKey, Transaction, Version, Write};
 use crate::broken;
@@ -94,14 +93,6 @@ impl Rows {
     #[must_use]
     pub fn all(&self) -> Vec<Change> {
         self.rows.changes()
-    }
-
-    /// The changes that turn `before` into these rows.
-    pub(crate) fn changes_since(&self, before: &Self) -> Vec<Change> {
-        if before.is_empty() {
-            return self.all();
-        }
-        Diff::default().step((&before.rows, &self.rows), self.last, usize::MAX)
     }
 
     /// Adds the rows of `newer`, which replace rows with the same keys.

@@ -62,6 +62,10 @@ impl Driver for Node {
         &mut self.missed_copies
     }
 
+    fn staged_topology(&mut self) -> impl DerefMut<Target = Option<node::StagedTopology>> {
+        &mut self.staged_topology
+    }
+
     fn is_open(&self, session: SessionId) -> bool {
         self.sessions.contains_key(&session)
     }
@@ -150,6 +154,8 @@ impl Node {
         }
         let changes = self.outputs.changes.iter().flat_map(|it| &it.1);
         lines.extend(changes.map(|it| format!("{it:?}")));
+        let staged = self.outputs.staged.iter();
+        lines.extend(staged.map(|it| format!("staged {it:?}")));
         lines.extend(self.outputs.outcomes.iter().map(|it| format!("{it:?}")));
         for line in lines {
             trace.detail(|| format!("node {}: {line:.600}", self.home.node));

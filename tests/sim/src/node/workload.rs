@@ -42,7 +42,7 @@ impl Node {
         let rows: usize = outputs.changes.iter().map(|(_, rows)| rows.len()).sum();
         let sent = outputs.mail.iter().flat_map(|envelope| &envelope.parts);
         let work = Workload {
-            items: inputs - self.inputs.len() + outputs.effects.len() + rows,
+            items: inputs - self.inputs.len() + outputs.effects.len() + rows + outputs.staged.len(),
             bytes: bytes - waiting(self) + sent.map(Bytes::len).sum::<usize>(),
         };
         self.handle_outputs();

@@ -349,6 +349,17 @@ impl<M: Machine> Install<M> {
             && offer.now < self.heard.plus_millis(SAVING_MILLIS_MAX)
     }
 
+    /// The new state's machine.
+    pub(super) fn machine(&self) -> &M {
+        self.state.machine()
+    }
+
+    /// Notes local work on the new state, so that the sender keeps its entries however long that
+    /// work takes.
+    pub(super) fn note_progress(&mut self, now: Instant) {
+        self.heard = now;
+    }
+
     /// When the install needs a step. A completion of the disk causes a step anyway.
     pub(super) fn deadline(&self, log: &Log) -> Option<Instant> {
         match self.phase {

@@ -18,7 +18,7 @@ fn stored(ticket: u32) -> (u32, Outcome) {
     (ticket, Outcome::Stored)
 }
 
-fn put(net: &mut Net, at: usize, number: u64) {
+pub(super) fn put(net: &mut Net, at: usize, number: u64) {
     let (row, value) = (key(number), Bytes::from_static(b"row"));
     net.transact_in(ROWS, at, number as u32, Write::Put { row, value });
     net.pass(400);
@@ -35,7 +35,7 @@ fn recover(net: &mut Net, at: usize, shard: ShardId) {
 }
 
 /// Changes the members of a shard, as placement would.
-fn change(net: &mut Net, (shard, at): (ShardId, usize), change: MemberChange) {
+pub(super) fn change(net: &mut Net, (shard, at): (ShardId, usize), change: MemberChange) {
     let changes = vec![change];
     net.input(at, Input::ChangeMembers { shard, changes });
     net.pass(1_000);
@@ -43,7 +43,7 @@ fn change(net: &mut Net, (shard, at): (ShardId, usize), change: MemberChange) {
 
 /// A cluster of this many nodes. The first bootstraps it and leads the shard, and the next two are
 /// voters.
-fn cluster(nodes: u64, shard: ShardId) -> Net {
+pub(super) fn cluster(nodes: u64, shard: ShardId) -> Net {
     let mut net = Net::founded_by(vec![NodeId(1)], nodes, 1);
     let nodes = nodes as usize;
     for at in 0..nodes {

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
-use super::double::{Ask, Double, Told, put};
+use super::double::{Ask, Double, put};
+use super::net_node::Node;
 use crate::batch::Outcome;
 use crate::ids::{Incarnation, NodeId, Now, ReplicaId, ShardId, Time};
 use crate::inbox::{Inbox, Input, Outputs};
@@ -13,31 +14,6 @@ use crate::log::sim::SimDisk;
 use crate::peer_message::{self, PeerMessage, TrafficClass};
 use crate::rows::{Committed, RowKey, Transaction, Version, WaitFor, Write};
 use crate::timing::TICK_MILLIS;
-
-/// A node, its lane while it runs, and the unlogged rows and definitions that the lane has emitted.
-pub(super) struct Node {
-    id: NodeId,
-    disk: SimDisk,
-    incarnation: u64,
-    pub(super) lane: Option<Lane<Double, u32>>,
-    pub(super) inputs: Inbox<Ask, u32>,
-    pub(super) outputs: Outputs<Told, u32>,
-    rows: BTreeMap<RowKey, Bytes>,
-    pub(super) definitions: BTreeMap<RowKey, Bytes>,
-}
-
-impl Node {
-    /// The version of the last complete state of the definitions that the lane has emitted.
-    pub(super) fn restored(&self) -> Option<Version> {
-        self.outputs.restored
-    }
-
-    /// Whether the lane has emitted an unlogged row with this key.
-    pub(super) fn knows(&self, name: &'static [u8]) -> bool {
-        let named = |row: &RowKey| row.key == name;
-        self.rows.keys().any(named)
-    }
-}
 
 pub(super) struct Net {
     pub(super) nodes: Vec<Node>,
@@ -53,6 +29,8 @@ pub(super) struct Net {
     pub(super) relays: bool,
     /// All messages to this node except control messages wait until [`Net::release_held`].
     pub(super) held_up: Option<usize>,
+    /// Whether a node takes no steps while it has a part of an install of the definitions.
+    pub(super) pauses_staging: bool,
     waiting: VecDeque<Input<Ask, u32>>,
     pub(super) now: Now,
     /// The nodes that start with a replica of every logged shard.
@@ -96,6 +74,8 @@ impl Net {
             outputs: Outputs::default(),
             rows: BTreeMap::new(),
             definitions: BTreeMap::new(),
+            staged: Vec::new(),
+            step_rows_max: 0,
         };
         let mut net = Self {
             nodes: (1..=nodes).map(node).collect(),
@@ -106,6 +86,7 @@ impl Net {
             entries: BTreeMap::new(),
             relays: true,
             held_up: None,
+            pauses_staging: false,
             waiting: VecDeque::new(),
             now: Now {
                 wall: Time(1_000_000),
@@ -162,6 +143,7 @@ impl Net {
         node.lane = Some(lane.expect("the lane recovers from its own disk"));
         node.rows.clear();
         node.definitions.clear();
+        node.staged.clear();
         self.run();
     }
 
@@ -249,6 +231,9 @@ impl Net {
     }
 
     fn step(&mut self, at: usize) -> bool {
+        if self.pauses_staging && !self.nodes[at].staged.is_empty() {
+            return false;
+        }
         let (now, node) = (self.now, &mut self.nodes[at]);
         let Some(lane) = &mut node.lane else {
             node.inputs.clear();
@@ -259,18 +244,7 @@ impl Net {
         while let Some(completion) = node.disk.complete_one() {
             node.inputs.push_back(Input::Disk(completion));
         }
-        for (shard, changes) in node.outputs.changes.drain(..) {
-            let rows = match shard {
-                ShardId::LOCAL_DEFINITIONS => &mut node.rows,
-                _ => &mut node.definitions,
-            };
-            for change in changes {
-                match change.value {
-                    Some(value) => rows.insert(change.row, value),
-                    None => rows.remove(&change.row),
-                };
-            }
-        }
+        node.apply_rows();
         node.outputs.roles.clear();
         let mail = std::mem::take(&mut node.outputs.mail);
         let from = node.id;

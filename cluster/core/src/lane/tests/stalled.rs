@@ -142,3 +142,21 @@ fn a_batch_waits_for_as_long_as_the_new_leader_reconciles() {
     leader.pass(100);
     assert_eq!(leader.values(), [7]);
 }
+
+#[test]
+fn leader_holds_batches_until_it_has_reconciled_with_installed_definitions() {
+    let mut leader = Leader::new();
+    let term = leader.lane.led_term(SHARD).expect("it is the only voter");
+    let reconciled = || Input::Reconciled { shard: SHARD, term };
+    leader.inputs.push_back(reconciled());
+    leader.receive(opening(SENDER, Incarnation(1), Time(0)));
+    let origin = leader.opened_origin().expect("the leader has answered");
+    leader.lane.reconcile_again(&mut leader.outputs);
+    let page = leader.outputs.reconcile.take().expect("a page is due");
+    assert_eq!((page.shard, page.term, page.next), (SHARD, term, 0));
+    leader.receive(first_batch(origin));
+    assert!(leader.values().is_empty());
+    leader.inputs.push_back(reconciled());
+    leader.pass(100);
+    assert_eq!(leader.values(), [7]);
+}

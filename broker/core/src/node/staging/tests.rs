@@ -1,0 +1,140 @@
+//! Tests that a staged topology has no effect until it is complete.
+
+use warren_cluster_core::ids::Incarnation;
+use warren_cluster_core::inbox::Input;
+use warren_cluster_core::rows::Version;
+
+use super::*;
+use crate::amqp091::tests::world::{HOME, World};
+use crate::definitions::{Owner, QueueKey};
+use crate::ids::{QueueId, SessionId};
+use crate::shard::input;
+
+/// The version of the checkpoint.
+const INSTALLED: Version = Version(900);
+
+fn queue(name: &str, row: Option<&QueueRow>, version: u64) -> Change {
+    let key = QueueKey {
+        vhost: "/",
+        name: name.as_bytes(),
+    };
+    Change {
+        row: key.encode(),
+        value: row.map(QueueRow::encode),
+        version: Version(version),
+    }
+}
+
+fn durable(name: &str, version: u64) -> Change {
+    queue(name, Some(&QueueRow::durable_classic(ShardId(1))), version)
+}
+
+/// Handles the outputs of one step, and returns the follow-ups.
+fn step(world: &mut World, mut outputs: LaneOutputs) -> Vec<LaneInput> {
+    let mut follow_ups = VecDeque::new();
+    crate::node::take(world, &mut outputs, &mut follow_ups);
+    assert!(outputs.is_empty());
+    follow_ups.into()
+}
+
+fn chunk(staged: Vec<Change>) -> LaneOutputs {
+    LaneOutputs {
+        staged,
+        ..LaneOutputs::default()
+    }
+}
+
+fn last_chunk(changes: Vec<Change>) -> LaneOutputs {
+    LaneOutputs {
+        changes: vec![(ShardId::DEFINITIONS, changes)],
+        restored: Some(INSTALLED),
+        ..LaneOutputs::default()
+    }
+}
+
+fn has(world: &World, name: &str) -> bool {
+    let vhost = world.topology.vhost("/").expect("the vhost exists");
+    vhost.queue(name.as_bytes()).is_some()
+}
+
+#[test]
+fn chunks_take_effect_together_and_cause_no_input_per_queue() {
+    let mut world = World::new();
+    let serial = world.topology.serial();
+    for change in [queue("q1", None, INSTALLED.0), durable("a", 100)] {
+        assert!(step(&mut world, chunk(vec![change])).is_empty());
+        assert_eq!(world.topology.serial(), serial);
+        assert!(has(&world, "q1") && !has(&world, "a"));
+    }
+    assert!(step(&mut world, last_chunk(vec![durable("b", 101)])).is_empty());
+    assert!(!has(&world, "q1") && has(&world, "a") && has(&world, "b"));
+    assert_eq!(world.topology.version(RowStore::Replicated), INSTALLED);
+    assert!(world.staged_topology().is_none());
+}
+
+#[test]
+fn local_changes_between_chunks_take_effect_immediately_and_stay() {
+    let mut world = World::new();
+    let other = NodeId(2);
+    let row = QueueRow::durable_classic(ShardId::queues_of(other));
+    let first = Version::local(other, Incarnation(1)).0;
+    let local = |name: &str, number: u64| {
+        let change = queue(name, Some(&row), first + number);
+        (ShardId::LOCAL_DEFINITIONS, vec![change])
+    };
+    for (name, number) in [("x", 1), ("y", 2)] {
+        let mut outputs = chunk(vec![durable(&number.to_string(), 100 + number)]);
+        outputs.changes.push(local(name, number));
+        step(&mut world, outputs);
+        assert!(has(&world, name) && !has(&world, "1"));
+    }
+    let serial = world.topology.serial();
+    let mut outputs = last_chunk(Vec::new());
+    outputs.changes.push(local("z", 3));
+    step(&mut world, outputs);
+    assert!(["x", "y", "z", "1", "2"].iter().all(|it| has(&world, it)));
+    assert!(world.topology.serial() > serial + 1);
+}
+
+#[test]
+fn chunks_of_an_abandoned_install_never_take_effect() {
+    let mut world = World::new();
+    step(&mut world, chunk(vec![durable("abandoned", 100)]));
+    let outputs = LaneOutputs {
+        changes: vec![(ShardId::DEFINITIONS, vec![durable("logged", 50)])],
+        discards_staged: true,
+        ..LaneOutputs::default()
+    };
+    step(&mut world, outputs);
+    step(&mut world, chunk(vec![durable("newer", 200)]));
+    step(&mut world, last_chunk(Vec::new()));
+    assert!(has(&world, "logged") && has(&world, "newer") && !has(&world, "abandoned"));
+}
+
+#[test]
+fn own_queues_of_an_early_chunk_are_cleaned_up_after_the_last_one() {
+    let mut world = World::new();
+    let unlogged = QueueRow::durable_classic(ShardId::queues_of(HOME.node));
+    let created = queue("unlogged", None, 0).row;
+    let dropped = QueueId(world.put(created, unlogged.encode()).0);
+    let ownerless = QueueRow {
+        owner: Some(Box::new(Owner {
+            session: SessionId(99),
+            node: HOME.node,
+            incarnation: HOME.incarnation,
+        })),
+        ..QueueRow::durable_classic(ShardId(1))
+    };
+    let changes = vec![
+        queue("unlogged", None, INSTALLED.0),
+        queue("ownerless", Some(&ownerless), 100),
+    ];
+    assert!(step(&mut world, chunk(changes)).is_empty());
+    assert!(world.cleanups.is_empty());
+    let follow_ups = step(&mut world, last_chunk(Vec::new()));
+    assert!(follow_ups.iter().any(|it| matches!(
+        it,
+        Input::Machine { input: input::Input::Drop { queue }, .. } if *queue == dropped
+    )));
+    assert_eq!(world.cleanups.len(), 1);
+}
