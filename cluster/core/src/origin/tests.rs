@@ -245,8 +245,8 @@ fn batch_beyond_the_byte_limit_is_refused_unless_it_is_the_only_one() {
     let mut origin = origin();
     assert!(origin.push(batch(&[0; 500]), 1));
     assert!(!origin.push(batch(b"b"), 2));
-    sent(&mut origin, at(0));
     origin.opened(OriginId(7), Incarnation(5));
+    sent(&mut origin, at(0));
     assert_eq!(
         answered(origin.outcome(OriginId(7), Seq(1), at(0))),
         Some(vec![1])
