@@ -96,7 +96,7 @@ impl MqttSession {
         handled
     }
 
-    /// Frees a partial packet, but keeps what [`Self::unconfirmed_messages`] needs to skip its rest.
+    /// Frees a partial packet, but keeps what [`Self::unconfirmed_messages`] needs to skip it.
     pub(super) fn release_partial(&mut self) {
         self.partial.take_if(|_| self.client.defers_rest());
         if let Some(partial) = &mut self.partial {

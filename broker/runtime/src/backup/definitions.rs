@@ -7,9 +7,8 @@ use warren_broker_core::printable::printable;
 use warren_cluster::task::BoxFuture;
 use warren_cluster_core::ids::Time;
 
-use super::{Backups, Error, Selection, link_states, peers};
+use super::{Backups, Error, Origin, Selection, link_states, mark_sessions_in_use, peers};
 use crate::background;
-use crate::devices::{Origin, mark_sessions_in_use};
 use crate::import::ImportOptions;
 
 /// Interprets the two options of a restore request that select links.
@@ -24,8 +23,8 @@ pub fn links_to_restore(without_links: bool, links_only: bool) -> Result<Links, 
     }
 }
 
-/// The selected definitions of a backup on any node. With `resubscribe`, every MQTT session gets the
-/// subscriptions of the backup. So does a session that is selected by name.
+/// The selected definitions of a backup on any node. With `resubscribe`, every MQTT session gets
+/// the subscriptions of the backup. So does a session that is selected by name.
 pub fn definitions_to_restore<'a>(
     backups: &'a Backups,
     name: &'a str,

@@ -23,6 +23,7 @@ use warren_broker_core::operations::{
 };
 use warren_broker_core::shard::effect::{Effect, Reply};
 use warren_broker_core::shard::input::Input;
+use warren_broker_core::shard::mqtt::{MqttInput, MqttReply, MqttRequest, Owner};
 use warren_broker_core::shard::stream::{Requester, StreamAnswer, StreamInput, StreamRequest};
 use warren_broker_core::topology::{Queue, Topology};
 use warren_cluster::task::{BoxFuture, spawn, spawn_blocking};
@@ -401,6 +402,28 @@ impl Broker {
         {
             Response::Reply(reply) => Some(reply),
             Response::Committed(_) | Response::NotCommitted | Response::Authorized(_) => None,
+        }
+    }
+
+    /// Sends a request to an MQTT store. `None` if its leader does not respond for 5 s, which is
+    /// longer than an election.
+    pub(crate) async fn request_from_store(
+        &self,
+        store: &Queue,
+        request: MqttRequest,
+    ) -> Option<MqttReply> {
+        let input = |session, token| {
+            Input::Mqtt(Box::new(MqttInput {
+                store: store.id(),
+                owner: Owner { session, nonce: 0 },
+                token,
+                request,
+            }))
+        };
+        let reply = self.query_leader(store.row.shard, input, Duration::from_secs(5));
+        match reply.await? {
+            Reply::Mqtt(reply) => Some(*reply),
+            _ => None,
         }
     }
 

@@ -88,7 +88,7 @@ impl Devices {
             ends_session,
         };
         let store = store.ok_or_else(|| self.no_session(&client_id))?;
-        match super::request(&self.broker, store, request).await {
+        match self.broker.request_from_store(store, request).await {
             Some(MqttReply::Done) => Ok(()),
             Some(MqttReply::Ended(EndReason::TakenOver)) => Err(Status::aborted(format!(
                 "client '{client_id}' has reconnected meanwhile; try again, or ban it first"

@@ -8,7 +8,6 @@
 //! | retained messages | `retained.rs` |
 //! | bans and traces | `bans.rs`, `traces.rs` |
 //! | the gauge of sessions | `session_count.rs` |
-//! | the sessions that an import must not change | `in_use.rs` |
 //!
 //! Invariants:
 //! - A call searches for a bounded time, and then returns the place at which to continue.
@@ -18,7 +17,6 @@ mod bans;
 mod connections;
 mod details;
 mod evict;
-mod in_use;
 mod merge;
 mod retained;
 mod search;
@@ -41,12 +39,11 @@ use warren_broker_core::mqtt::{MqttOptions, inspect};
 use warren_broker_core::operations::client_rules::NOT_UPGRADED;
 use warren_broker_core::shard::effect::Reply;
 use warren_broker_core::shard::input::Input;
-use warren_broker_core::shard::mqtt::{Listing, MqttInput, MqttReply, MqttRequest, Owner, Query};
+use warren_broker_core::shard::mqtt::{Listing, MqttReply, MqttRequest, Query};
 use warren_broker_core::topology::{Queue, Topology, Vhost};
 use warren_cluster::cluster::Cluster;
 use warren_protocol::mqtt::topic;
 
-pub use self::in_use::{Origin, mark_sessions_in_use};
 pub use self::session_count::count_sessions;
 use crate::broker::Broker;
 use crate::grpc_status::of_exception;
@@ -159,7 +156,8 @@ impl Devices {
 
     async fn query(&self, store: &Queue, query: Query) -> Result<Listing, Status> {
         self.turns.wait().await;
-        match request(&self.broker, store, MqttRequest::Inspect(query)).await {
+        let request = MqttRequest::Inspect(query);
+        match self.broker.request_from_store(store, request).await {
             Some(MqttReply::Listing(listing)) => Ok(listing),
             _ => Err(unavailable(store)),
         }
@@ -194,24 +192,6 @@ impl Devices {
             payload: Bytes::copy_from_slice(&message.payload[..shown]),
             payload_bytes: listed.size,
         })
-    }
-}
-
-/// `None` if the store's leader does not respond in time.
-async fn request(broker: &Broker, store: &Queue, request: MqttRequest) -> Option<MqttReply> {
-    let input = |session, token| {
-        Input::Mqtt(Box::new(MqttInput {
-            store: store.id(),
-            owner: Owner { session, nonce: 0 },
-            token,
-            request,
-        }))
-    };
-    let shard = store.row.shard;
-    let reply = broker.query_leader(shard, input, RESPONSE_LIMIT);
-    match reply.await? {
-        Reply::Mqtt(reply) => Some(*reply),
-        _ => None,
     }
 }
 

@@ -11,7 +11,6 @@ use warren_broker_core::shard::mqtt::{MqttReply, MqttRequest, Query};
 use warren_broker_core::topology::Queue;
 use warren_cluster::task::BoxFuture;
 
-use super::request;
 use crate::broker::Broker;
 use crate::broker::statistics::Snapshot;
 
@@ -40,7 +39,7 @@ async fn count(broker: &Broker, led: &Snapshot) -> Option<u64> {
         for name in StoreName::all().filter(|it| *it != StoreName::Retained) {
             if let Some(store) = vhost.mqtt_store(name).filter(|it| is_used(it)) {
                 let only_total = MqttRequest::Inspect(Query::Clients(Vec::new()));
-                requests.push(request(broker, store, only_total));
+                requests.push(broker.request_from_store(store, only_total));
             }
         }
         for reply in join_all(requests).await {

@@ -15,7 +15,6 @@ use warren_broker_core::topology::Vhost;
 use warren_cluster::task::BoxFuture;
 use warren_cluster_core::ids::{ShardId, Time};
 
-use super::request;
 use crate::broker::Broker;
 
 /// The queue names that are examined without a yield. They half fill a query of each store.
@@ -105,7 +104,9 @@ async fn find(
                     break;
                 }
                 let query = Query::Clients(some.to_vec());
-                let reply = request(broker, store, MqttRequest::Inspect(query)).await;
+                let reply = broker
+                    .request_from_store(store, MqttRequest::Inspect(query))
+                    .await;
                 let Some(MqttReply::Listing(listing)) = reply else {
                     silent_shards.insert(store.row.shard);
                     break;
