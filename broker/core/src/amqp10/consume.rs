@@ -13,6 +13,7 @@ use warren_protocol::amqp10::{Flow, condition, serial_distance};
 
 use super::fault::Fault;
 use super::link::{Link, LinkState};
+use super::overdue::Overdue;
 use super::send::{self, MemoryQueue, TransferEncoder};
 use super::session::Session;
 use super::{Amqp10Session, Shared};
@@ -42,6 +43,8 @@ pub(super) struct Consumer {
     is_settled: bool,
     is_stream: bool,
     attaching: Option<Box<Attaching>>,
+    /// The consumer has timed out, and `holder` no longer exists.
+    pub(super) overdue: Option<Box<Overdue>>,
     recall: Recall,
     /// The recall began after the client's newest drain request, so it can answer that request.
     is_recall_current: bool,
@@ -96,6 +99,7 @@ impl Sender {
         let available = match &mut self.origin {
             _ if session.is_sending(handle) => return,
             Origin::Queue(consumer) if consumer.attaching.is_some() => return,
+            Origin::Queue(consumer) if consumer.overdue.is_some() => Some(0),
             Origin::Queue(consumer) => {
                 if state.credit > 0 && session.remote_window > 0 {
                     client.resume_deliveries(&mut state.channel.consumers, cx);
@@ -142,10 +146,13 @@ impl Sender {
                 &it.acceptance
             });
         }
-        if state.channel.consumers.unacked.len() > 0 {
+        let is_overdue = consumer.overdue.is_some();
+        if is_overdue || state.channel.consumers.unacked.len() > 0 {
             session.unsettled.remove_holder(state.number().into());
         }
-        state.channel.remove_consumer(consumer.holder, client, cx);
+        if !is_overdue {
+            state.channel.remove_consumer(consumer.holder, client, cx);
+        }
     }
 }
 
@@ -155,6 +162,7 @@ impl Link {
     pub(super) fn abandon(&mut self, client: &mut Client<Shared>, cx: &mut StepContext<'_, '_>) {
         if let Some((state, sender)) = self.sender()
             && let Origin::Queue(consumer) = &sender.origin
+            && consumer.overdue.is_none()
         {
             state
                 .channel
@@ -175,6 +183,7 @@ impl Consumer {
             is_settled,
             is_stream,
             attaching: Some(Box::new(attaching)),
+            overdue: None,
             recall: Recall::None,
             is_recall_current: false,
         }
@@ -285,14 +294,15 @@ impl Amqp10Session {
                 let fault = Fault::new(condition::RESOURCE_DELETED, text);
                 self.fail_link(self.link_of(number), &fault, cx);
             }
-            Outgoing::Overdue { number, timeout } => {
-                let text = match timeout {
-                    Effect::REVOKED => "a forced recovery has revoked the deliveries".to_owned(),
-                    _ => format!("a delivery was not settled within {timeout} ms"),
-                };
+            Outgoing::Overdue {
+                number,
+                timeout: Effect::REVOKED,
+            } => {
+                let text = "a forced recovery has revoked the deliveries";
                 let fault = Fault::new(condition::DETACH_FORCED, text);
                 self.fail_link(self.link_of(number), &fault, cx);
             }
+            Outgoing::Overdue { number, .. } => self.release_overdue(number, cx),
             Outgoing::Reply { address, message } => {
                 let link = self.links.get_mut(address.channel);
                 if link.is_some_and(|it| it.reply_nonce() == Some(address.nonce)) {

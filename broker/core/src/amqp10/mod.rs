@@ -13,6 +13,7 @@ mod input;
 mod link;
 mod management;
 mod outcomes;
+mod overdue;
 mod publish;
 mod send;
 mod session;
@@ -295,6 +296,7 @@ impl Handler for Amqp10Session {
     fn standing_needs(&self, cx: &StepContext<'_, '_>) -> Vec<OwnedNeed> {
         let mut needs = self.client.endpoint.consumer_needs(cx);
         needs.extend(self.exchange_needs(cx));
+        needs.extend(self.overdue_needs(cx));
         needs
     }
 

@@ -9,6 +9,7 @@ use warren_protocol::amqp10::{
 
 use super::Amqp10Session;
 use super::fault::Stop;
+use super::link::Link;
 use crate::endpoint::context::StepContext;
 use crate::message::amqp10::{encoded_originals, headers_of};
 use crate::shard::input::{ANNOTATION_BYTES_MAX, Verdict};
@@ -39,6 +40,7 @@ impl Amqp10Session {
         let behind = (session.next_delivery as u32).wrapping_sub(first);
         let mut from = session.next_delivery - u64::from(behind);
         let (to, mut annotated) = (from + u64::from(last.wrapping_sub(first)), 0);
+        let mut resumed = Vec::new();
         while from <= to
             && let Some(entry) = session.unsettled.take_first_in(from..=to)
         {
@@ -46,6 +48,10 @@ impl Amqp10Session {
             let link = self.links.get_mut(entry.holder as u16);
             let unacked = link.map(|it| &mut it.state.channel.consumers.unacked);
             let Some(delivery) = unacked.and_then(|it| it.take(entry.message.0)) else {
+                let link = entry.holder as u16;
+                if self.links.get_mut(link).is_some_and(Link::settle_overdue) {
+                    resumed.push(link);
+                }
                 continue;
             };
             if let Some(headers) = &headers {
@@ -68,6 +74,9 @@ impl Amqp10Session {
                 ..*disposition
             };
             frame::encode(self.client.out(), channel, &answer);
+        }
+        for link in resumed {
+            self.resume_overdue(link, cx);
         }
         Ok(())
     }

@@ -341,3 +341,48 @@ fn empty_filter_value_counts_as_unfiltered() {
         assert_eq!(rig.allow(1, 9, false), expected);
     }
 }
+
+/// Link 1 has received "a" and "b" as deliveries 1 and 2, and has let them time out.
+fn overdue() -> Rig {
+    let mut rig = Rig::new();
+    let arguments = [("x-queue-type", "quorum"), ("x-consumer-timeout", "800")];
+    assert_eq!(rig.request("PUT /queues/new", &arguments), ["201"]);
+    rig.fill("/queues/new", "ab");
+    assert_eq!(rig.allow(1, 9, false), ["a", "b"]);
+    for _ in 0..110 {
+        rig.world.wait_ms(10);
+    }
+    assert_eq!(
+        rig.bytes(frame::HEARTBEAT),
+        ["released 1-1", "released 2-2"]
+    );
+    rig
+}
+
+#[test]
+fn overdue_link_resumes_once_all_its_deliveries_are_settled() {
+    let mut rig = overdue();
+    assert_eq!(rig.settle(1, 1, DeliveryState::Accepted), NOTHING);
+    assert_eq!(rig.settle(2, 2, DeliveryState::Accepted), ["a", "b"]);
+    assert_eq!(rig.settle(3, 4, DeliveryState::Accepted), NOTHING);
+    assert_eq!(rig.allow(1, 9, true), ["drained 9"]);
+}
+
+#[test]
+fn late_outcome_for_a_detached_overdue_link_does_not_settle_another_links_message() {
+    let mut rig = overdue();
+    assert_eq!(rig.allow(1, 9, true), ["drained 9"]);
+    assert_eq!(rig.detach(1), ["detach"]);
+    rig.receiver(1, "/queues/new");
+    assert_eq!(rig.allow(1, 9, false), ["a", "b"]);
+    assert_eq!(rig.settle(1, 2, DeliveryState::Accepted), NOTHING);
+    assert_eq!(rig.settle(3, 4, DeliveryState::Released), ["a", "b"]);
+}
+
+#[test]
+fn overdue_link_does_not_resume_without_its_permission() {
+    let mut rig = overdue();
+    rig.world.user("guest", "^other$");
+    let frames = rig.settle(1, 2, DeliveryState::Accepted);
+    assert_eq!(frames, ["detach unauthorized-access"]);
+}
