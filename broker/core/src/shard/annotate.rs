@@ -18,11 +18,12 @@ impl Shard {
         context: &mut Context<'_, Effect>,
     ) {
         let (queue, message) = (input.queue, input.message);
-        if let Some(delivery) = self
-            .slots
-            .get_mut(queue)
-            .and_then(|it| it.delivery.as_mut())
+        if let Some(slot) = self.slots.get_mut(queue)
+            && let Some(delivery) = &mut slot.delivery
         {
+            if slot.queue.is_quorum() {
+                delivery.ask_retry_time(input, context.now);
+            }
             delivery.annotating += 1;
             let annotation = Annotation {
                 queue,

@@ -386,3 +386,37 @@ fn overdue_link_does_not_resume_without_its_permission() {
     let frames = rig.settle(1, 2, DeliveryState::Accepted);
     assert_eq!(frames, ["detach unauthorized-access"]);
 }
+
+#[test]
+fn delivery_time_of_a_modified_outcome_replaces_the_retry_delay_once() {
+    for (kind, is_timestamp) in [("disabled", true), ("failed", true), ("failed", false)] {
+        let mut rig = Rig::new();
+        let arguments = [
+            ("x-queue-type", "quorum"),
+            ("x-delayed-retry-type", kind),
+            ("x-delayed-retry-min", "100"),
+        ];
+        assert_eq!(rig.request("PUT /queues/new", &arguments), ["201"]);
+        rig.fill("/queues/new", "a");
+        assert_eq!(rig.allow(1, 9, false), ["a"]);
+        let time = (rig.world.now.0 / 1000) as i64 + 1500;
+        let write = |map: &mut Writer<'_>| {
+            map.symbol("x-opt-delivery-time").value(match is_timestamp {
+                true => Value::Timestamp(time),
+                false => Value::Long(time),
+            });
+        };
+        let map = Writer::collect(|it| _ = it.map(write));
+        let modified = Modified {
+            delivery_failed: true,
+            undeliverable_here: false,
+            message_annotations: Map::parse(&map),
+        };
+        assert_eq!(rig.settle(1, 1, DeliveryState::Modified(modified)), NOTHING);
+        rig.world.wait_ms(1499);
+        assert_eq!(rig.bytes(frame::HEARTBEAT), NOTHING, "{kind}");
+        rig.world.wait_ms(1);
+        assert_eq!(rig.bytes(frame::HEARTBEAT), ["a"], "{kind}");
+        assert_eq!(rig.settle(2, 2, DeliveryState::Released), ["a"]);
+    }
+}

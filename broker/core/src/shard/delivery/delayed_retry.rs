@@ -1,15 +1,21 @@
 //! Delayed retry: if the queue's options ask for it, a requeued message waits before it is
 //! redelivered, with a backoff that grows each time.
+//! An AMQP 1.0 consumer can ask for a time instead.
 //!
 //! Only the leader knows the delays. A new leader redelivers these messages immediately.
 
-use warren_cluster_core::ids::{Instant, Time};
+use warren_cluster_core::ids::{Instant, Now, Time};
+use warren_protocol::{Table, Value, amqp10};
 
 use crate::definitions::DelayedRetry;
+use crate::shard::input::Annotate;
 use crate::shard::queue::Queue;
 
 use super::checked_out::State;
 use super::{Delivery, Limits};
+
+/// The longest delay that a consumer can ask for, which is ten years.
+const ASKED_MILLIS_MAX: u64 = 10 * 365 * 24 * 3600 * 1000;
 
 /// The retry delay of a message with this many failures. `failed` is whether this delivery failed.
 pub(super) fn millis(retry: &DelayedRetry, failed: bool, failures: u16) -> u64 {
@@ -18,7 +24,37 @@ pub(super) fn millis(retry: &DelayedRetry, failed: bool, failures: u16) -> u64 {
     if applies { millis.min(retry.max) } else { 0 }
 }
 
+/// The annotation `x-opt-delivery-time`, in milliseconds since 1970.
+fn delivery_time(headers: Table<'_>) -> Option<u64> {
+    let get = |name: &str| headers.get(name.as_bytes()).ok().flatten();
+    match get("x-opt-delivery-time")? {
+        // Only the original of a timestamp has its milliseconds (decision 0163).
+        Value::Timestamp(seconds) => match get("x-encoded-x-opt-delivery-time") {
+            Some(Value::Binary(encoded)) => match amqp10::Value::parse(encoded).ok()?.0 {
+                amqp10::Value::Timestamp(millis) => millis.try_into().ok(),
+                _ => None,
+            },
+            _ => Some(seconds.saturating_mul(1000)),
+        },
+        other => other.as_i64()?.try_into().ok(),
+    }
+}
+
 impl Delivery {
+    /// Remembers a future delivery time for the requeue that follows these annotations.
+    pub(crate) fn ask_retry_time(&mut self, input: &Annotate, now: Now) {
+        let id = input.message.0;
+        if let Some(time) = delivery_time(Table::from_raw(&input.headers))
+            && time > now.wall.0
+            && let Some(slot) = self.holders.find(input.holder)
+            && let Some(entry) = self.checked_out.get(id)
+            && entry.state == State::Held(slot)
+        {
+            let millis = (time - now.wall.0).min(ASKED_MILLIS_MAX);
+            self.requeued.ask_delay(id, millis);
+        }
+    }
+
     /// The number of messages that are ready or wait for a retry.
     pub(crate) fn waiting(&self, queue: &Queue) -> u64 {
         self.ready(queue) + self.awaiting_retry.len() as u64

@@ -18,6 +18,8 @@ pub(super) struct Requeued {
     /// In a quorum queue, the number of earlier deliveries of each message, even while it is
     /// unacknowledged.
     acquired: BTreeMap<u64, u16>,
+    /// The retry delays that consumers have asked for, until they requeue those messages.
+    asked: BTreeMap<u64, u64>,
 }
 
 impl Requeued {
@@ -38,6 +40,16 @@ impl Requeued {
     pub(super) fn count(&mut self, id: u64, times: u16) {
         let acquired = self.acquired.entry(id).or_insert(times);
         *acquired = acquired.saturating_add(1);
+    }
+
+    /// Sets the delay of a message's next requeue, in milliseconds.
+    pub(super) fn ask_delay(&mut self, id: u64, millis: u64) {
+        self.asked.insert(id, millis);
+    }
+
+    #[inline]
+    pub(super) fn take_asked_delay(&mut self, id: u64) -> Option<u64> {
+        self.asked.remove(&id)
     }
 
     /// Removes an id, and returns whether it was present.
@@ -80,11 +92,14 @@ impl Requeued {
         self.acquired.get(&id).copied().unwrap_or_default()
     }
 
-    /// Forgets the delivery count of a removed message.
+    /// Forgets the delivery count and the asked delay of a removed message.
     #[inline]
     pub(super) fn forget(&mut self, id: u64) {
         if !self.acquired.is_empty() {
             self.acquired.remove(&id);
+        }
+        if !self.asked.is_empty() {
+            self.asked.remove(&id);
         }
     }
 }

@@ -240,6 +240,8 @@ impl Delivery {
             }
             let retry = retry.filter(|_| !is_over_limit);
             let delay = retry.map_or(0, |retry| delayed_retry::millis(&retry, failed, failures));
+            let asked = requeued.take_asked_delay(id).filter(|_| !is_over_limit);
+            let delay = asked.unwrap_or(delay);
             if failed {
                 entry.delivery_count = failures;
                 match is_over_limit {
