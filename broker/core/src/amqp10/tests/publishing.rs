@@ -280,3 +280,27 @@ fn settled_messages_that_cause_or_follow_a_detach_are_counted_once() {
         assert_eq!(discards(&mut rig.world, rig.client), one);
     }
 }
+
+#[test]
+fn rejection_names_the_queue_of_its_link() {
+    let mut rig = Rig::new();
+    let arguments = [("x-max-length", "0"), ("x-overflow", "reject-publish")];
+    let mut out = BytesMut::new();
+    for (handle, address) in [(0, "/queues/a"), (1, "/queues/b")] {
+        rig.request(&format!("PUT {address}"), &arguments);
+        rig.sender(handle, address);
+        let head = frame::TransferHead {
+            channel: 0,
+            handle,
+            delivery_id: 2 + handle,
+            settled: false,
+        };
+        head.encode_message(&mut out, &data(b"a"), 512);
+    }
+    rig.world.bytes(rig.client, &out);
+    let frames = rig.world.raw(rig.client);
+    for name in ["a", "b"] {
+        let text = format!("queue '{name}' in vhost '/' has exceeded its maximum length");
+        assert!(String::from_utf8_lossy(&frames).contains(&text), "{name}");
+    }
+}
