@@ -225,6 +225,7 @@ impl Group {
             // at the first tick at which that is safe.
             self.node.raft.election_elapsed += 1;
         }
+        self.repeat_transfer();
         self.check_transfer();
         self.set_election_timeout();
         self.check_snapshot_timeouts();
@@ -287,6 +288,17 @@ impl Group {
             self.started = true;
             let millis = u64::from(ELECTION_TICKS) * TICK_MILLIS;
             self.no_votes_until = Some(now.plus_millis(millis));
+        }
+    }
+
+    /// raft-rs asks the target of a transfer to campaign only once. If that message is lost, for
+    /// example before a relay replaces a broken link, the shard would pause for two timeouts.
+    fn repeat_transfer(&mut self) {
+        let raft = &mut self.node.raft;
+        let last = raft.raft_log.last_index();
+        let has_log = |to: &u64| raft.prs().get(*to).is_some_and(|it| it.matched == last);
+        if let Some(to) = raft.lead_transferee.filter(has_log) {
+            raft.send_timeout_now(to);
         }
     }
 

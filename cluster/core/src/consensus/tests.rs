@@ -323,6 +323,19 @@ fn poorly_linked_leader_is_replaced_unless_the_other_voter_is_unfit() {
 }
 
 #[test]
+fn transfer_completes_with_the_next_tick_if_its_request_is_lost() {
+    let mut three = Three::elected(true);
+    let target = ReplicaId(three.leader.0 % 3 + 1);
+    let away = three.replicas.remove(&target).expect("a member");
+    let leader = three.replicas.get_mut(&three.leader).expect("a member");
+    leader.transfer(target).expect("leads");
+    three.settle();
+    three.replicas.insert(target, away);
+    three.ticks(1);
+    assert!(three.replicas[&target].leader_term().is_some());
+}
+
+#[test]
 fn an_unfit_voter_lets_others_be_elected() {
     let gone = Three::elected(true).leader;
     let others = || {
