@@ -125,6 +125,9 @@ impl Shard {
 
     #[inline]
     fn handle_holder_input(&mut self, input: &Input, context: &mut Context<'_, Effect>) {
+        // The settles of a consumer that ends are not deferred, because it may be the last thing
+        // that a job does before its machine is switched off.
+        context.urgent |= matches!(input, Input::Detach { .. } | Input::RemoveHolder { .. });
         match *input {
             Input::Detach {
                 queue,
