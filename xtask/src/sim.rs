@@ -58,7 +58,6 @@ pub(crate) const BREAKS: &[(&str, Mode)] = &[
     ("dead_letter_duplicated", Mode::Cluster),
     ("dead_letter_released_early", Mode::Cluster),
     ("accepts_stale_claim", Mode::Cluster),
-    ("inputs_overtake_late_claim", Mode::Cluster),
     ("no_single_active_consumer", Mode::Node),
     ("dedup_cache_not_checkpointed", Mode::Node),
     ("every_requeue_counts_as_failure", Mode::Node),

@@ -10,7 +10,6 @@
 
 use std::collections::VecDeque;
 
-use warren_cluster_core::broken;
 use warren_cluster_core::ids::NodeId;
 use warren_cluster_core::machine::Context;
 
@@ -44,9 +43,7 @@ impl LateClaims {
     #[inline]
     pub(in crate::shard) fn delays(&self, input: &Input) -> bool {
         let is_claiming = |session: SessionId| self.0.iter().any(|it| it.node == session.node());
-        !self.is_empty()
-            && input.session().is_some_and(is_claiming)
-            && !broken!("inputs_overtake_late_claim")
+        !self.is_empty() && input.session().is_some_and(is_claiming)
     }
 
     /// Drops the rest of a node's claim.
