@@ -298,9 +298,11 @@ impl Amqp10Session {
                 number,
                 timeout: Effect::REVOKED,
             } => {
-                let text = "a forced recovery has revoked the deliveries";
-                let fault = Fault::new(condition::DETACH_FORCED, text);
-                self.fail_link(self.link_of(number), &fault, cx);
+                // RabbitMQ's Java client would not notice a forced detach.
+                if self.client.endpoint.holders.get(number).is_some() {
+                    let text = "a forced recovery has revoked the deliveries";
+                    self.close(&Fault::new(condition::CONNECTION_FORCED, text), cx);
+                }
             }
             Outgoing::Overdue { number, .. } => self.release_overdue(number, cx),
             Outgoing::Reply { address, message } => {

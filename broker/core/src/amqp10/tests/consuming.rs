@@ -420,3 +420,23 @@ fn delivery_time_of_a_modified_outcome_replaces_the_retry_delay_once() {
         assert_eq!(rig.settle(2, 2, DeliveryState::Released), ["a"]);
     }
 }
+
+#[test]
+fn revoked_deliveries_close_the_connection() {
+    use crate::shard::effect::Effect;
+
+    let mut rig = Rig::new();
+    rig.fill("/queues/q1", "a");
+    assert_eq!(rig.allow(1, 9, false), ["a"]);
+    let revoked = Effect::ConsumerTimeout {
+        session: rig.world.session(rig.client).id(),
+        number: 1,
+        queue: crate::ids::QueueId(0),
+        timeout: Effect::REVOKED,
+    };
+    let frames = rig.event(Event::Shard(revoked));
+    assert!(
+        frames.len() == 1 && frames[0].starts_with("close"),
+        "{frames:?}"
+    );
+}
