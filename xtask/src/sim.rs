@@ -44,6 +44,8 @@ pub(crate) const BREAKS: &[(&str, Mode)] = &[
     ("no_barrier", Mode::Cluster),
     ("claims_without_lease", Mode::Cluster),
     ("stale_definitions", Mode::Cluster),
+    ("load_omits_binding", Mode::Node),
+    ("staged_chunks_forgotten", Mode::Cluster),
     ("group_results_swapped", Mode::Cluster),
     ("response_before_own_entry", Mode::Cluster),
     ("wrong_clock", Mode::Cluster),

@@ -373,7 +373,7 @@ fn leave_out_unexported(file: &mut Definitions, topology: &Topology) {
             wanted.durable || found.is_none_or(|found| found.row.durable)
         });
         let bindings = &mut contents.bindings;
-        bindings.retain(|key, _| vhost.binding(key).is_none_or(|found| vhost.keeps(found)));
+        bindings.retain(|key, _| vhost.binding(key).is_none_or(|found| vhost.keeps(&found)));
     }
 }
 

@@ -34,7 +34,7 @@ pub(super) async fn of<T: Send + 'static>(
 }
 
 pub(super) fn queues(broker: &Broker, vhost: &Vhost) -> Vec<proto::Queue> {
-    let all: Vec<Arc<Queue>> = vhost.queues().cloned().collect();
+    let all: Vec<Queue> = vhost.queues().cloned().collect();
     let (mut listed, mut silent) = (Vec::with_capacity(all.len()), BTreeSet::new());
     for some in all.chunks(QUERIED_MAX) {
         // A shard that has not responded is not queried again, so that it causes only one timeout.

@@ -187,15 +187,15 @@ fn is_listed(queue: &Queue) -> bool {
     !matches!(StoreName::parse(&queue.name), Some(StoreName::Sessions(_)))
 }
 
-fn queues(view: &View, request: &proto::ListQueueStatusRequest) -> Vec<(Arc<Vhost>, Arc<Queue>)> {
-    let mut found: Vec<(Arc<Vhost>, Arc<Queue>)> = Vec::new();
+fn queues(view: &View, request: &proto::ListQueueStatusRequest) -> Vec<(Arc<Vhost>, Queue)> {
+    let mut found: Vec<(Arc<Vhost>, Queue)> = Vec::new();
     for vhost in view.topology.vhosts() {
         if request
             .vhost
             .as_deref()
             .is_none_or(|name| name == &**vhost.name())
         {
-            let with_vhost = |queue: &Arc<Queue>| (Arc::clone(vhost), Arc::clone(queue));
+            let with_vhost = |queue: &Queue| (Arc::clone(vhost), queue.clone());
             match &request.name {
                 Some(name) => found.extend(vhost.queue(name).map(with_vhost)),
                 None => found.extend(vhost.queues().filter(|it| is_listed(it)).map(with_vhost)),

@@ -39,7 +39,7 @@ const UNKNOWN_USER: &str = "unknown";
 #[must_use]
 pub fn has_bindings(topology: &Topology) -> bool {
     let vhost = topology.vhost(Predeclared::VHOST_OF_EVENTS);
-    vhost.is_some_and(|vhost| vhost.bindings_of_source(EXCHANGE).next().is_some())
+    vhost.is_some_and(|vhost| vhost.is_source(EXCHANGE))
 }
 
 /// Names the user in the events of this transaction, if events are published.

@@ -4,8 +4,6 @@
 //! A shovel keeps it up to date while nodes of that version can take the shovel over. After the
 //! upgrade, the shovel adopts the offset into its state and deletes it.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use warren_broker_core::definitions::QueueKind;
 use warren_broker_core::definitions::links::{ShovelDestination, offset_name};
@@ -15,7 +13,7 @@ use warren_link_engine::plan::Spec;
 use warren_runtime::broker::Broker;
 
 pub(crate) struct OldOffset {
-    stream: Arc<Queue>,
+    stream: Queue,
     name: Bytes,
 }
 
@@ -31,7 +29,7 @@ impl OldOffset {
         let topology = broker.topology();
         let stream = topology.vhost(uri.vhost())?.queue(name.as_bytes())?;
         (stream.row.kind == QueueKind::Stream && !shovel.is_static).then(|| Self {
-            stream: Arc::clone(stream),
+            stream: stream.clone(),
             name: offset_name(spec.name.as_bytes()).into(),
         })
     }

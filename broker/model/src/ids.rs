@@ -74,6 +74,11 @@ impl QueueId {
         Self(version | Self::LOCAL)
     }
 
+    /// The version of the row that created the queue.
+    pub(crate) fn version(self) -> u64 {
+        self.0 & !Self::LOCAL
+    }
+
     /// Whether the queue lives in this node's unlogged shard.
     #[inline]
     #[must_use]

@@ -16,6 +16,7 @@ pub mod interchange;
 pub mod message;
 pub mod names;
 pub mod options;
+mod packed;
 pub mod printable;
 pub mod protocol;
 pub mod splitmix;

@@ -83,7 +83,7 @@ pub struct Browser {
     pub caller: Caller,
     /// Listing and discarding need no permission. Publishing always does.
     pub reads_as_operator: bool,
-    pub queue: Arc<Queue>,
+    pub queue: Queue,
 }
 
 impl Browser {
@@ -214,9 +214,7 @@ impl Browser {
         listed: &[WaitingMessage],
         target: Option<&[u8]>,
     ) -> Result<(u64, Option<String>), Exception> {
-        let Queue {
-            name, vhost, row, ..
-        } = &*self.queue;
+        let (name, vhost, row) = (&self.queue.name, &self.queue.vhost, &self.queue.row);
         if row.kind == QueueKind::Stream {
             return Err(Exception::not_for_streams("moving messages", name, vhost));
         }

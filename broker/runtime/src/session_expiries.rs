@@ -4,7 +4,6 @@
 //! sessions the maximum.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -82,7 +81,7 @@ async fn read_store(broker: &Broker, vhost: &Vhost, store: &Queue) -> Option<Ses
             {
                 expiries.insert(queue.id(), record.expiry);
                 if record.expiry < CONNECTED_SECONDS_MIN {
-                    short.push(Arc::clone(queue));
+                    short.push(queue.clone());
                 }
             }
         }

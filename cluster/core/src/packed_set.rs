@@ -8,6 +8,7 @@
 
 use std::cmp::Ordering;
 use std::fmt::Debug;
+use std::ops::Range;
 use std::slice;
 use std::sync::Arc;
 
@@ -15,8 +16,10 @@ use smallvec::SmallVec;
 
 /// Copying a shared branch updates the reference count of each child, so branches are narrow.
 const BRANCH_MAX: usize = 16;
-/// A node grows by this many entries at a time.
+/// A leaf grows by this many entries at a time.
 const GROWTH: usize = 4;
+/// A leaf is compacted whenever its length becomes a multiple of this.
+const COMPACTION_ENTRIES: usize = 8;
 
 /// An entry of a [`PackedSet`].
 pub trait Entry: Clone + Debug {
@@ -33,15 +36,9 @@ pub trait Entry: Clone + Debug {
     fn compare(&self, key: &Self::Key) -> Ordering {
         self.key().cmp(key)
     }
-}
 
-impl<A: Ord + Copy + Debug, B: Ord + Copy + Debug> Entry for (A, B) {
-    type Key = Self;
-    const LEAF_MAX: usize = 64;
-
-    fn key(&self) -> Self {
-        *self
-    }
+    /// Lets the entries of a leaf share memory. It must not change their keys.
+    fn compact(_leaf: &mut [Self]) {}
 }
 
 /// A set in the order of its entries' keys.
@@ -55,7 +52,8 @@ pub struct PackedSet<T: Entry> {
 #[derive(Clone, Debug)]
 enum Node<T: Entry> {
     Leaf(Arc<Vec<T>>),
-    Branch(Arc<Vec<Child<T>>>),
+    /// A branch rarely changes its length, so it is a single allocation without spare capacity.
+    Branch(Arc<[Child<T>]>),
 }
 
 #[derive(Clone, Debug)]
@@ -79,6 +77,25 @@ impl<T: Entry> Default for PackedSet<T> {
 }
 
 impl<T: Entry> PackedSet<T> {
+    /// Builds a set without any search. The keys must be strictly ascending.
+    pub fn from_sorted(entries: impl IntoIterator<Item = T>) -> Self {
+        let mut entries = entries.into_iter().peekable();
+        let (mut level, mut len) = (Vec::new(), 0);
+        while entries.peek().is_some() {
+            let mut leaf = Vec::from_iter(entries.by_ref().take(T::LEAF_MAX));
+            debug_assert!(leaf.is_sorted_by(|a, b| a.key() < b.key()));
+            T::compact(&mut leaf);
+            len += leaf.len();
+            level.push(Child::new(Node::Leaf(Arc::new(leaf))));
+        }
+        while level.len() > 1 {
+            let branches = level.chunks(BRANCH_MAX).map(|it| Node::Branch(it.into()));
+            level = branches.map(Child::new).collect();
+        }
+        let root = level.pop().map(|it| it.node);
+        Self { root, len }
+    }
+
     #[must_use]
     pub fn len(&self) -> usize {
         self.len
@@ -91,28 +108,41 @@ impl<T: Entry> PackedSet<T> {
 
     #[inline]
     pub fn get(&self, key: &T::Key) -> Option<&T> {
-        let entries = self.leaf_for(key)?;
+        let entries = self.leaf_for(|it| it <= key)?;
         entries.get(entries.binary_search_by(|it| it.compare(key)).ok()?)
     }
 
     /// The last entry whose key is at most `key`.
     #[inline]
     pub fn floor(&self, key: &T::Key) -> Option<&T> {
-        let entries = self.leaf_for(key)?;
-        entries.get(floor_index(entries, key)?)
+        let entries = self.leaf_for(|it| it <= key)?;
+        entries.get(last_index(entries, |it| it.compare(key).is_le())?)
     }
 
-    /// Like [`Self::floor`]. The caller must not change the entry's key.
-    pub fn floor_mut(&mut self, key: &T::Key) -> Option<&mut T> {
+    /// The last entry whose key `is_before` a position. This needs no owned key for the position.
+    #[inline]
+    pub fn floor_by(&self, is_before: impl Fn(&T::Key) -> bool) -> Option<&T>
+    where
+        T: AsRef<T::Key>,
+    {
+        let entries = self.leaf_for(&is_before)?;
+        entries.get(last_index(entries, |it| is_before(it.as_ref()))?)
+    }
+
+    /// Like [`Self::floor_by`]. The caller must not change the entry's key.
+    pub fn floor_mut(&mut self, is_before: impl Fn(&T::Key) -> bool) -> Option<&mut T>
+    where
+        T: AsRef<T::Key>,
+    {
         let mut node = self.root.as_mut()?;
         loop {
             match node {
                 Node::Leaf(entries) => {
-                    let index = floor_index(entries, key)?;
+                    let index = last_index(entries, |it| is_before(it.as_ref()))?;
                     return Some(&mut Arc::make_mut(entries)[index]);
                 }
                 Node::Branch(children) => {
-                    let index = child_for(children, key);
+                    let index = child_for(children, &is_before);
                     node = &mut Arc::make_mut(children)[index].node;
                 }
             }
@@ -120,12 +150,12 @@ impl<T: Entry> PackedSet<T> {
     }
 
     #[inline]
-    fn leaf_for(&self, key: &T::Key) -> Option<&[T]> {
+    fn leaf_for(&self, is_before: impl Fn(&T::Key) -> bool) -> Option<&[T]> {
         let mut node = self.root.as_ref()?;
         loop {
             match node {
                 Node::Leaf(entries) => return Some(entries),
-                Node::Branch(children) => node = &children[child_for(children, key)].node,
+                Node::Branch(children) => node = &children[child_for(children, &is_before)].node,
             }
         }
     }
@@ -155,7 +185,7 @@ impl<T: Entry> PackedSet<T> {
                     iter.leaf = entries[key.map_or(0, skipped)..].iter();
                 }
                 Node::Branch(children) => {
-                    let index = key.map_or(0, |key| child_for(children, key));
+                    let index = key.map_or(0, |key| child_for(children, |it| it <= key));
                     iter.branches.push(children[index + 1..].iter());
                     next = Some(&children[index].node);
                 }
@@ -167,9 +197,10 @@ impl<T: Entry> PackedSet<T> {
     /// Returns the entry with the same key that `entry` has replaced.
     pub fn insert(&mut self, entry: T) -> Option<T> {
         let root = self.root.get_or_insert_with(|| Node::Leaf(Arc::default()));
-        let replaced = root.insert(&entry.key(), entry);
-        if let Some(right) = root.split_if_full() {
-            let children = vec![Child::new(root.clone()), Child::new(right)];
+        let key = entry.key();
+        let replaced = root.insert(&key, entry);
+        if let Some(right) = root.split_if_full(&key) {
+            let children = [Child::new(root.clone()), Child::new(right)];
             *root = Node::Branch(Arc::new(children));
         }
         self.len += usize::from(replaced.is_none());
@@ -180,7 +211,7 @@ impl<T: Entry> PackedSet<T> {
         let removed = self.root.as_mut()?.remove(key)?;
         self.len -= 1;
         while let Some(Node::Branch(children)) = &self.root
-            && let [only] = children.as_slice()
+            && let [only] = &**children
         {
             self.root = Some(only.node.clone());
         }
@@ -237,25 +268,39 @@ impl<T: Entry> Node<T> {
                 None
             }
             Self::Branch(children) => {
-                let children = Arc::make_mut(children);
-                let index = child_for(children, key);
-                let child = &mut children[index];
+                let index = child_for(children, |it| it <= key);
+                let child = &mut Arc::make_mut(children)[index];
                 if index == 0 && *key < child.first {
                     child.first = key.clone();
                 }
                 let replaced = child.node.insert(key, entry);
-                if let Some(right) = child.node.split_if_full() {
-                    insert_at(children, index + 1, Child::new(right));
+                if let Some(right) = child.node.split_if_full(key) {
+                    splice(children, index + 1..index + 1, Some(Child::new(right)));
                 }
                 replaced
             }
         }
     }
 
-    fn split_if_full(&mut self) -> Option<Self> {
-        (self.len() > self.len_max()).then(|| match self {
-            Self::Leaf(entries) => Self::Leaf(split(entries)),
-            Self::Branch(children) => Self::Branch(split(children)),
+    fn split_if_full(&mut self, inserted: &T::Key) -> Option<Self> {
+        let len = self.len();
+        (len > self.len_max()).then(|| match self {
+            Self::Leaf(entries) => {
+                let left = Arc::make_mut(entries);
+                // Ascending keys never return to the left part, so it stays nearly full.
+                let is_append = left[len - 1].compare(inserted).is_eq();
+                let moved = len.div_ceil(if is_append { 8 } else { 2 });
+                let mut right = left.split_off(len - moved);
+                left.shrink_to_fit();
+                T::compact(left);
+                T::compact(&mut right);
+                Self::Leaf(Arc::new(right))
+            }
+            Self::Branch(children) => {
+                let right = children[len / 2..].into();
+                *children = children[..len / 2].into();
+                Self::Branch(right)
+            }
         })
     }
 
@@ -267,12 +312,11 @@ impl<T: Entry> Node<T> {
                 Some(remove_at(Arc::make_mut(entries), index))
             }
             Self::Branch(children) => {
-                let children = Arc::make_mut(children);
-                let index = child_for(children, key);
-                let child = &mut children[index];
+                let index = child_for(children, |it| it <= key);
+                let child = &mut Arc::make_mut(children)[index];
                 let removed = child.node.remove(key)?;
                 if child.node.len() == 0 {
-                    remove_at(children, index);
+                    splice(children, index..index + 1, None);
                     return Some(removed);
                 }
                 if child.first == *key {
@@ -288,52 +332,63 @@ impl<T: Entry> Node<T> {
 }
 
 #[inline]
-fn floor_index<T: Entry>(entries: &[T], key: &T::Key) -> Option<usize> {
-    let end = entries.partition_point(|it| it.compare(key).is_le());
-    end.checked_sub(1)
+fn last_index<T>(entries: &[T], is_before: impl Fn(&T) -> bool) -> Option<usize> {
+    entries.partition_point(is_before).checked_sub(1)
 }
 
-/// The last child that starts at or before the key, or else the first child.
+/// The last child whose first key `is_before` a position, or else the first child.
 #[inline]
-fn child_for<T: Entry>(children: &[Child<T>], key: &T::Key) -> usize {
-    children[1..].partition_point(|child| child.first <= *key)
+fn child_for<T: Entry>(children: &[Child<T>], is_before: impl Fn(&T::Key) -> bool) -> usize {
+    children[1..].partition_point(|child| is_before(&child.first))
 }
 
 /// Merges the children at `left` and after it, if the result would not be split again soon.
-fn merge_if_small<T: Entry>(children: &mut Vec<Child<T>>, left: usize) {
-    let limit = children[left].node.len_max() / 2;
-    let pair = children.get(left..left + 2);
-    if pair.is_none_or(|pair| pair[0].node.len() + pair[1].node.len() > limit) {
+fn merge_if_small<T: Entry>(children: &mut Arc<[Child<T>]>, left: usize) {
+    let Some([first, second]) = children.get(left..left + 2) else {
+        return;
+    };
+    if first.node.len() + second.node.len() > first.node.len_max() / 2 {
         return;
     }
-    let right = remove_at(children, left + 1);
-    match (&mut children[left].node, &right.node) {
-        (Node::Leaf(left), Node::Leaf(right)) => *left = Arc::new([&left[..], right].concat()),
-        (Node::Branch(left), Node::Branch(right)) => *left = Arc::new([&left[..], right].concat()),
+    let merged = match (&first.node, &second.node) {
+        (Node::Leaf(first), Node::Leaf(second)) => {
+            let mut entries = [&first[..], second].concat();
+            T::compact(&mut entries);
+            Node::Leaf(Arc::new(entries))
+        }
+        (Node::Branch(first), Node::Branch(second)) => {
+            Node::Branch(first.iter().chain(&**second).cloned().collect())
+        }
         _ => unreachable!("all leaves have the same depth"),
+    };
+    splice(children, left..left + 2, Some(Child::new(merged)));
+}
+
+fn splice<T: Clone>(items: &mut Arc<[T]>, replaced: Range<usize>, new: Option<T>) {
+    let before = items[..replaced.start].iter().cloned();
+    let after = items[replaced.end..].iter().cloned();
+    *items = before.chain(new).chain(after).collect();
+}
+
+fn insert_at<T: Entry>(leaf: &mut Vec<T>, index: usize, entry: T) {
+    if leaf.len() == leaf.capacity() {
+        leaf.reserve_exact(GROWTH.min(leaf.len() + 1));
+    }
+    leaf.insert(index, entry);
+    if leaf.len().is_multiple_of(COMPACTION_ENTRIES) {
+        T::compact(leaf);
     }
 }
 
-fn insert_at<T>(items: &mut Vec<T>, index: usize, item: T) {
-    if items.len() == items.capacity() {
-        items.reserve_exact(GROWTH.min(items.len() + 1));
+fn remove_at<T: Entry>(leaf: &mut Vec<T>, index: usize) -> T {
+    let entry = leaf.remove(index);
+    if leaf.capacity() > leaf.len() + 2 * GROWTH {
+        leaf.shrink_to_fit();
     }
-    items.insert(index, item);
-}
-
-fn remove_at<T>(items: &mut Vec<T>, index: usize) -> T {
-    let item = items.remove(index);
-    if items.capacity() > items.len() + 2 * GROWTH {
-        items.shrink_to_fit();
+    if leaf.len().is_multiple_of(COMPACTION_ENTRIES) {
+        T::compact(leaf);
     }
-    item
-}
-
-fn split<T: Clone>(items: &mut Arc<Vec<T>>) -> Arc<Vec<T>> {
-    let items = Arc::make_mut(items);
-    let right = items.split_off(items.len() / 2);
-    items.shrink_to_fit();
-    Arc::new(right)
+    entry
 }
 
 impl<'a, T: Entry> Iter<'a, T> {
@@ -404,6 +459,9 @@ mod tests {
             } else {
                 let removed = set.remove(&key);
                 assert_eq!(removed.map(|it| it.1), model.remove(&key));
+            }
+            if step % 7000 == 0 {
+                set = PackedSet::from_sorted(set.iter().cloned());
             }
             if step % 500 == 0 {
                 clones.push((set.clone(), model.clone(), key));

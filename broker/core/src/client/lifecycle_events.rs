@@ -4,7 +4,6 @@
 
 use core::net::{Ipv4Addr, SocketAddr};
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use warren_protocol::{FieldTable, Table};
 
@@ -44,7 +43,7 @@ pub(super) struct EventState {
     tls: Option<Box<TlsDetails>>,
     /// The queue of each announced consumer. When a queue's deletion ends its consumers, the
     /// topology no longer has its name.
-    queues: BTreeMap<u32, Arc<Queue>>,
+    queues: BTreeMap<u32, Queue>,
 }
 
 // Every idle connection has this state.
@@ -194,7 +193,7 @@ impl<P> Client<P> {
         });
         if let Some(queue) = queue.filter(|_| is_new) {
             let state = self.event_state.get_or_insert_default();
-            state.queues.insert(holding.number, Arc::clone(queue));
+            state.queues.insert(holding.number, queue.clone());
         }
     }
 

@@ -53,7 +53,7 @@ impl WaitingPolicies {
 /// The progress of publishing the events of one change.
 pub struct PolicyEvents {
     change: ChangedPolicies,
-    remaining: Vec<Arc<Queue>>,
+    remaining: Vec<Queue>,
 }
 
 impl PolicyEvents {

@@ -39,7 +39,7 @@ impl MqttSession {
         };
         let writes = changes.values().flatten().any(is_missing)
             || !self.outdated_bindings(changes, vhost, queue).is_empty();
-        writes.then(|| Precondition::Unchanged(queue.row_key(), queue.version))
+        writes.then(|| Precondition::Unchanged(queue.row_key(), queue.version()))
     }
 
     /// Makes the unfinished changes of earlier owners fail. Returns false if that has to wait.

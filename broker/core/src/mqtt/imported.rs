@@ -78,10 +78,10 @@ impl MqttSession {
         let subscriptions = |queue: &Queue| {
             let bindings = vhost.bindings_of_destination(DestinationKind::Queue, &queue.name);
             Vec::from_iter(
-                bindings.filter_map(|it| Subscription::from_binding(it, queue, &self.options)),
+                bindings.filter_map(|it| Subscription::from_binding(&it, queue, &self.options)),
             )
         };
-        let copied = queue.map(|it| subscriptions(it)).unwrap_or_default();
+        let copied = queue.map(subscriptions).unwrap_or_default();
         let copied = BTreeSet::from_iter(copied.iter().map(|it| &it.filter));
         let mut missing = subscriptions(from)
             .into_iter()

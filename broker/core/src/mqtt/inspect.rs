@@ -4,7 +4,6 @@
 //! The searches read a whole vhost, so callers run them on a background thread.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use bytes::Bytes;
 use warren_protocol::mqtt::{QoS, SubscriptionOptions, topic};
@@ -97,13 +96,13 @@ impl<'a, 'r> Lowest<'a, 'r> {
 /// The queue of a client's persistent session. After an import, the session has only this queue
 /// until its client connects.
 #[must_use]
-pub fn persistent_queue<'a>(vhost: &'a Vhost, client_id: &[u8]) -> Option<&'a Arc<Queue>> {
+pub fn persistent_queue<'a>(vhost: &'a Vhost, client_id: &[u8]) -> Option<&'a Queue> {
     let queue = vhost.queue(&session_queue(client_id));
     queue.filter(|it| can_hold_session(it))
 }
 
 /// RabbitMQ's queue for the subscriptions at QoS 0, which exists until its client connects.
-fn second_queue<'a>(vhost: &'a Vhost, client_id: &[u8]) -> Option<&'a Arc<Queue>> {
+fn second_queue<'a>(vhost: &'a Vhost, client_id: &[u8]) -> Option<&'a Queue> {
     let mut name = session_queue(client_id);
     *name.last_mut()? = b'0';
     vhost.queue(&name).filter(|it| can_hold_session(it))
@@ -111,7 +110,7 @@ fn second_queue<'a>(vhost: &'a Vhost, client_id: &[u8]) -> Option<&'a Arc<Queue>
 
 /// The queues that the client's next connection would resume. The queue for QoS 1 comes last.
 #[must_use]
-pub fn resumable_queues<'a>(vhost: &'a Vhost, client_id: &[u8]) -> Vec<&'a Arc<Queue>> {
+pub fn resumable_queues<'a>(vhost: &'a Vhost, client_id: &[u8]) -> Vec<&'a Queue> {
     let second = second_queue(vhost, client_id).into_iter();
     second.chain(persistent_queue(vhost, client_id)).collect()
 }
@@ -122,7 +121,7 @@ fn can_hold_session(queue: &Queue) -> bool {
 
 /// The queue of a stored session, which has none before its first subscription.
 #[must_use]
-pub fn queue_of<'a>(topology: &'a Topology, session: &SessionSummary) -> Option<&'a Arc<Queue>> {
+pub fn queue_of<'a>(topology: &'a Topology, session: &SessionSummary) -> Option<&'a Queue> {
     match session.queue {
         Some(queue) => topology.queue(queue),
         None => {
@@ -135,26 +134,14 @@ pub fn queue_of<'a>(topology: &'a Topology, session: &SessionSummary) -> Option<
 /// The ids of the clients that have [`resumable_queues`] which are not `is_known`, ascending.
 #[must_use]
 pub fn clients_with_queue(
-    topology: &Topology,
     vhost: &Vhost,
     range: IdRange<'_>,
     is_known: impl Fn(&Queue) -> bool,
 ) -> Vec<Bytes> {
-    // The order of creation is mostly that of the queues in memory, which is much faster to read.
-    let is_most = vhost.queues().len() as u64 * 2
-        > topology
-            .queue_counts()
-            .map(|it| u64::from(it.1))
-            .sum::<u64>();
-    let queues: Box<dyn Iterator<Item = &Arc<Queue>>> = match is_most {
-        true => Box::new(topology.queues()),
-        false => Box::new(vhost.queues()),
-    };
     let mut lowest = Lowest::new(range);
-    for queue in queues {
+    for queue in vhost.queues() {
         if let Some((id, _)) = addressed_client(&queue.name)
             && lowest.admits(id)
-            && queue.vhost == *vhost.name()
             && can_hold_session(queue)
             && !is_known(queue)
         {
@@ -182,10 +169,12 @@ pub fn subscribers(
             && lowest.admits(id)
             && overlap(&key, &binding.routing_key, b'.', b"*")
             && let Some(queue) = vhost.queue(name)
-            && let Some(it) = Subscription::from_binding(binding, queue, options)
+            && let Some(it) = Subscription::from_binding(&binding, queue, options)
             && let (own_group, own) = topic::split_shared(&it.filter)
             && group.is_none_or(|_| group == own_group)
             && filters_overlap(filter, own)
+// The queue outlives the decoded binding.
+&& let Some(id) = client_in_name(vhost, &queue.name)
         {
             lowest.insert(id);
         }
@@ -230,7 +219,7 @@ pub fn subscriptions(
 ) -> Vec<ListedSubscription> {
     let second = addressed_client(&queue.name).and_then(|it| second_queue(vhost, it.0));
     let mut newest = BTreeMap::new();
-    for source in second.map(Arc::as_ref).into_iter().chain([queue]) {
+    for source in second.into_iter().chain([queue]) {
         let is_second = second.is_some_and(|it| it.id() == source.id());
         let mut bindings =
             Vec::from_iter(vhost.bindings_of_destination(DestinationKind::Queue, &source.name));

@@ -115,7 +115,7 @@ impl MqttSession {
         }
         let mut has_other_bindings = false;
         for binding in vhost.bindings_of_destination(DestinationKind::Queue, &queue.name) {
-            let subscription = Subscription::from_binding(binding, queue, &self.options);
+            let subscription = Subscription::from_binding(&binding, queue, &self.options);
             let is_from_topics = *binding.source == *self.options.exchange.as_bytes();
             has_other_bindings |= subscription
                 .as_ref()

@@ -60,7 +60,7 @@ fn may_miss_messages(topology: &Topology, queue: &Queue, copied: Version) -> boo
         return false;
     }
     // A publish to an unknown generated name is looked up, and fails if that is impossible.
-    if !copied.includes(queue.version) && server_names::home_of(&queue.name).is_none() {
+    if !copied.includes(queue.version()) && server_names::home_of(&queue.name).is_none() {
         return true;
     }
     topology.vhost(&queue.vhost).is_some_and(|vhost| {

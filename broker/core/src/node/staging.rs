@@ -12,6 +12,7 @@ mod tests;
 use std::collections::VecDeque;
 use std::{mem, slice};
 
+use warren_cluster_core::broken;
 use warren_cluster_core::ids::{NodeId, ShardId};
 use warren_cluster_core::rows::Change;
 
@@ -104,7 +105,7 @@ pub(super) fn apply_rows<D: Driver>(
         });
         staged.add(driver, mem::take(&mut outputs.staged));
     }
-    if staged.is_some() {
+    if staged.is_some() && !broken!("staged_chunks_forgotten") {
         *driver.staged_topology() = staged;
     }
 }

@@ -156,7 +156,7 @@ impl Step<'_, '_> {
             self.check_owner(queue)?;
         }
         let mut removal = Removal::new(topology);
-        removal.binding(vhost, binding);
+        removal.binding(vhost, &binding);
         removal.submit(Some((binding.store, self.token)), self.work);
         Ok(Next::Wait(Stage::Removing(Answer::Done)))
     }

@@ -123,7 +123,7 @@ impl Step<'_, '_> {
         let Some(exchange) = vhost.exchange(&name) else {
             return Ok(Next::Done(Answer::Done));
         };
-        if if_unused && vhost.bindings_of_source(&name).next().is_some() {
+        if if_unused && vhost.is_source(&name) {
             let what = resource("exchange", &name, &self.actor.vhost);
             return Err(Exception::precondition(format!("{what} in use")));
         }

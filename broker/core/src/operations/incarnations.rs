@@ -279,11 +279,11 @@ pub fn dropped(before: &Topology, changes: &[Change]) -> Vec<(ShardId, Input)> {
     let queues = deleted.filter_map(|change| find(before, &change.row));
     let own =
         queues.filter(|queue| queue.store == RowStore::Replicated && queue.row.shard == shard);
-    let drop = |queue: Arc<Queue>| (shard, Input::Drop { queue: queue.id() });
+    let drop = |queue: Queue| (shard, Input::Drop { queue: queue.id() });
     own.map(drop).collect()
 }
 
-fn find(topology: &Topology, row: &RowKey) -> Option<Arc<Queue>> {
+fn find(topology: &Topology, row: &RowKey) -> Option<Queue> {
     if row.kind != kind::QUEUE {
         return None;
     }
@@ -303,14 +303,14 @@ pub fn orphans(after: &Topology, changes: &[Change]) -> Option<Transaction> {
         return None;
     }
     let mut transaction = Transaction::default();
-    for (store, row, version) in after.dangling() {
-        if store != RowStore::Local || after.is_elsewhere(store, version) {
+    for (store, row, version) in after.dangling_in(RowStore::Local) {
+        if after.is_elsewhere(store, version) {
             continue;
         }
         let (preconditions, writes) = (&mut transaction.preconditions, &mut transaction.writes);
         preconditions.push(Precondition::Unchanged(row.clone(), version));
         writes.push(Write::Delete { row: row.clone() });
-        writes.extend(after.dangling_queue(row).map(|queue| queue.put()));
+        writes.extend(after.dangling_queue(&row).map(|queue| queue.put()));
     }
     (!transaction.writes.is_empty()).then_some(transaction)
 }

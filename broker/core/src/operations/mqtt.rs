@@ -36,11 +36,11 @@ impl Step<'_, '_> {
             return Next::Done(Answer::Done);
         };
         let row = QueueRow {
-            created: queue.row.created.or(Some(queue.version)),
+            created: queue.row.created.or_else(|| Some(queue.version())),
             ..QueueRow::clone(&queue.row)
         };
         let transaction = Transaction {
-            preconditions: vec![Precondition::Unchanged(queue.row_key(), queue.version)],
+            preconditions: vec![Precondition::Unchanged(queue.row_key(), queue.version())],
             writes: vec![Write::Put {
                 row: queue.row_key(),
                 value: row.encode(),

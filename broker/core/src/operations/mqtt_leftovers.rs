@@ -41,7 +41,7 @@ impl MqttLeftovers {
         }
         let mut queues = topology.queues_from(self.next);
         let page = queues.by_ref().take(STEP_OBJECTS);
-        for queue in page.filter(|it| it.version <= newest) {
+        for queue in page.filter(|it| it.version() <= newest) {
             offer_to_session(topology, queue, work);
         }
         if let Some(queue) = queues.next() {
@@ -81,7 +81,7 @@ fn delete_empty_groups(topology: &Topology, vhost: &Vhost, newest: Version, work
             && it.row.internal
             && it.row.auto_delete
             && it.version <= newest
-            && vhost.bindings_of_source(&it.name).next().is_none()
+            && !vhost.is_source(&it.name)
     });
     for exchange in empty.take(STEP_OBJECTS) {
         let mut removal = Removal::new(topology);

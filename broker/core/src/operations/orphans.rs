@@ -110,13 +110,18 @@ pub fn sweep(topology: &Topology, leads_definitions: bool, knows_all: bool, work
         RowStore::Replicated => leads_definitions,
         RowStore::Local => !topology.is_elsewhere(store, version),
     };
+    let stores = leads_definitions
+        .then_some(RowStore::Replicated)
+        .into_iter()
+        .chain([RowStore::Local]);
     let mut gathered = [StoreBatches::default(), StoreBatches::default()];
-    let dangling = topology.dangling().filter(|it| swept(it.0, it.2));
+    let dangling = stores.flat_map(|it| topology.dangling_in(it));
+    let dangling = dangling.filter(|it| swept(it.0, it.2));
     for (store, row, version) in dangling.take(SWEPT_MAX) {
         let mut writes = vec![Write::Delete { row: row.clone() }];
-        writes.extend(topology.dangling_queue(row).map(|queue| queue.put()));
+        writes.extend(topology.dangling_queue(&row).map(|queue| queue.put()));
         // The row is valid again if the missing object has been created meanwhile.
-        let mut preconditions = lacks(topology, row);
+        let mut preconditions = lacks(topology, &row);
         preconditions.push(Precondition::Unchanged(row.clone(), version));
         gathered[store as usize].add(Transaction {
             preconditions,

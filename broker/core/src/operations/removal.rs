@@ -8,7 +8,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter::Peekable;
-use std::sync::Arc;
 
 use warren_cluster_core::rows::{Precondition, RowKey, Transaction, Version, Write};
 
@@ -18,7 +17,7 @@ use crate::ids::Token;
 use crate::names::Name;
 use crate::topology::{Binding, Exchange, Queue, Topology, Vhost};
 
-type Bindings<'a> = Box<dyn Iterator<Item = &'a Arc<Binding>> + 'a>;
+type Bindings<'a> = Box<dyn Iterator<Item = Binding> + 'a>;
 
 /// Collects the writes of a deletion for both stores.
 pub(super) struct Removal<'a> {
@@ -68,11 +67,11 @@ impl<'a> Removal<'a> {
     /// Replaces the queue's row with a tombstone, and deletes its bindings.
     pub(super) fn queue(&mut self, queue: &Queue) {
         let row = queue.row_key();
-        let unchanged = Precondition::Unchanged(row.clone(), queue.version);
-        if !self.delete(queue.store, row, queue.version) {
+        let unchanged = Precondition::Unchanged(row.clone(), queue.version());
+        if !self.delete(queue.store, row, queue.version()) {
             return;
         }
-        if !self.topology.is_elsewhere(queue.store, queue.version) {
+        if !self.topology.is_elsewhere(queue.store, queue.version()) {
             let transaction = self.store(queue.store);
             transaction.preconditions.push(unchanged);
             transaction.writes.push(queue.tombstone().put());
@@ -112,7 +111,7 @@ impl<'a> Removal<'a> {
         &self,
         vhost: &'a Vhost,
         exchange: &Exchange,
-    ) -> (Option<&'a Arc<Queue>>, Option<Precondition>) {
+    ) -> (Option<&'a Queue>, Option<Precondition>) {
         let (name, row) = (&*exchange.name, &exchange.row);
         let is_shared = row.internal && row.auto_delete && row.own_queue().is_none();
         if !(is_shared && self.topology.is_shared_subscription(name)) {
@@ -136,8 +135,7 @@ impl<'a> Removal<'a> {
     }
 
     fn bindings_to(&mut self, vhost: &'a Vhost, kind: DestinationKind, name: &Name) {
-        let bindings: Vec<Arc<Binding>> =
-            vhost.bindings_of_destination(kind, name).cloned().collect();
+        let bindings: Vec<Binding> = vhost.bindings_of_destination(kind, name).collect();
         for binding in &bindings {
             self.delete(binding.store, binding.row_key(), binding.version);
         }
@@ -157,7 +155,7 @@ impl<'a> Removal<'a> {
         let all = || -> Bindings<'a> { Box::new(vhost.bindings_of_source(&exchange.name)) };
         let remaining = self.remaining.entry((&**vhost.name(), &exchange.name));
         let remaining = remaining.or_insert_with(|| all().peekable());
-        let is_gone = |it: &&Arc<Binding>| self.gone.contains(&it.row_key());
+        let is_gone = |it: &Binding| self.gone.contains(&it.row_key());
         while remaining.next_if(is_gone).is_some() {}
         if remaining.peek().is_none() {
             self.unbound(vhost, exchange, lost);
@@ -184,7 +182,7 @@ impl<'a> Removal<'a> {
             let row = own.row_key();
             transaction
                 .preconditions
-                .push(Precondition::Unchanged(row.clone(), own.version));
+                .push(Precondition::Unchanged(row.clone(), own.version()));
             let tombstone = own.tombstone().put();
             transaction
                 .writes
@@ -199,7 +197,7 @@ impl<'a> Removal<'a> {
         let to_queue = queue
             .into_iter()
             .flat_map(|it| vhost.bindings_of_destination(DestinationKind::Queue, &it.name));
-        let bindings: Vec<Arc<Binding>> = bindings.chain(to_queue).cloned().collect();
+        let bindings: Vec<Binding> = bindings.chain(to_queue).collect();
         for binding in &bindings {
             if self.gone.insert(binding.row_key()) {
                 let row = binding.row_key();

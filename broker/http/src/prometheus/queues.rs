@@ -85,7 +85,7 @@ impl Scrape {
         let led: BTreeSet<u32> = queues.led.iter().copied().collect();
         let all = self.topology.queues();
         let shown = all.filter(move |it| led.contains(&it.row.shard.0) && self.shows(it));
-        shown.map(|it| (&**it, queues.levels.get(it.id()).unwrap_or_default()))
+        shown.map(|it| (it, queues.levels.get(it.id()).unwrap_or_default()))
     }
 
     pub(super) fn queue_sums(&self) -> &Sums {

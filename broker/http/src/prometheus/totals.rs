@@ -279,5 +279,5 @@ pub(super) fn exchange_names(scrape: &Scrape, text: &mut Text<'_>) {
 
 pub(super) fn exchange_bindings(scrape: &Scrape, text: &mut Text<'_>) {
     text.begin(gauge("exchange_bindings", "Bindings from the exchange."));
-    scrape.of_exchanges(text, |vhost, it| vhost.bindings_of_source(&it.name).count());
+    scrape.of_exchanges(text, |vhost, it| vhost.count_bindings_of_source(&it.name));
 }

@@ -79,9 +79,9 @@ pub(super) fn routes() -> Vec<Route> {
 }
 
 enum BindingRow {
-    Declared(Arc<str>, Arc<Binding>),
+    Declared(Arc<str>, Binding),
     /// The implicit binding from the default exchange to this queue.
-    Implied(Arc<Queue>),
+    Implied(Queue),
     /// RabbitMQ lists the default exchange's binding even for a queue that does not exist.
     OfMissingQueue(Arc<str>, Box<[u8]>),
 }
@@ -149,10 +149,10 @@ impl Row for BindingRow {
 /// The rows of these bindings, and of the default exchange's implicit bindings to these queues.
 fn rows<'a>(
     vhost: &Vhost,
-    queues: impl IntoIterator<Item = &'a Arc<Queue>>,
-    bindings: impl Iterator<Item = &'a Arc<Binding>>,
+    queues: impl IntoIterator<Item = &'a Queue>,
+    bindings: impl Iterator<Item = Binding>,
 ) -> Vec<BindingRow> {
-    let declared = |it| BindingRow::Declared(Arc::clone(vhost.name()), Arc::clone(it));
+    let declared = |it| BindingRow::Declared(Arc::clone(vhost.name()), it);
     let queues = queues.into_iter().filter(|it| !it.is_own());
     let implied = queues.cloned().map(BindingRow::Implied);
     let mut rows: Vec<_> = implied.chain(bindings.map(declared)).collect();

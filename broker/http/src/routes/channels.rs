@@ -161,7 +161,7 @@ async fn consumers(call: Call) -> Answer {
                 let consumers = channel.consumers.iter();
                 rows.extend(consumers.filter_map(|consumer| {
                     Some(ListedConsumer {
-                        queue: Arc::clone(view.topology.queue(QueueId(consumer.queue))?),
+                        queue: view.topology.queue(QueueId(consumer.queue))?.clone(),
                         view: Arc::clone(&view),
                         connection: Arc::clone(connection),
                         channel: at,
@@ -370,7 +370,7 @@ struct ListedConsumer {
     /// Its channel's index in the connection.
     channel: usize,
     consumer: Consumer,
-    queue: Arc<Queue>,
+    queue: Queue,
 }
 
 impl Serialize for ListedConsumer {

@@ -1,7 +1,5 @@
 //! Health check routes for the state of the node and the cluster.
 
-use std::sync::Arc;
-
 use serde_json::{Value, json};
 use warren_broker_core::topology::Queue;
 use warren_runtime::broker::health::{Assurance, Freshness, Kind};
@@ -124,8 +122,7 @@ async fn leaderless(call: Call) -> Answer {
     let expression = expression.unwrap_or(".*").to_owned();
     let queues: Vec<Value> = blocking(move || {
         let all = vhosts.iter().flat_map(|it| it.queues());
-        let mut queues: Vec<&Arc<Queue>> =
-            all.filter(|it| shards.contains(&it.row.shard)).collect();
+        let mut queues: Vec<&Queue> = all.filter(|it| shards.contains(&it.row.shard)).collect();
         let filtered = retain_matching("pattern", ("", &expression), &mut queues, |it| &it.name);
         filtered.map(|()| named_queues(queues.into_iter()))
     })

@@ -108,7 +108,7 @@ async fn deprecated(call: Call) -> Answer {
 async fn used(call: Call) -> Answer {
     let vhosts = call.vhosts()?;
     let rows = move || {
-        let is_transient = |queue: &Arc<Queue>| !queue.row.durable && !queue.row.is_exclusive();
+        let is_transient = |queue: &Queue| !queue.row.durable && !queue.row.is_exclusive();
         let has_one = |vhost: &Arc<Vhost>| vhost.queues().any(is_transient);
         Vec::from_iter(vhosts.iter().any(has_one).then(|| shown(TRANSIENT)))
     };

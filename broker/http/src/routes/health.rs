@@ -1,7 +1,5 @@
 //! The routes under `/api/health/checks/`. Each returns 200 and `ok`, or 503 and the reason.
 
-use std::sync::Arc;
-
 use axum::Json;
 use axum::http::StatusCode;
 use axum::response::IntoResponse as _;
@@ -184,7 +182,7 @@ async fn ready_to_serve_clients(Call { broker, .. }: Call) -> Answer {
 }
 
 /// Describes the first queues for which a check failed.
-pub(super) fn named_queues<'a>(queues: impl Iterator<Item = &'a Arc<Queue>>) -> Vec<Value> {
+pub(super) fn named_queues<'a>(queues: impl Iterator<Item = &'a Queue>) -> Vec<Value> {
     let named = queues.take(QUEUES_MAX).map(|queue| {
         let name = String::from_utf8_lossy(&queue.name);
         json!({

@@ -169,7 +169,7 @@ async fn list_queues(call: Call, is_detailed: bool) -> Answer {
     .await
 }
 
-pub(super) fn find(call: &Call) -> Result<(Arc<Vhost>, Arc<Queue>), Error> {
+pub(super) fn find(call: &Call) -> Result<(Arc<Vhost>, Queue), Error> {
     let vhost = call.vhost()?;
     let queue = vhost.queue(call.bytes("name")).cloned();
     Ok((vhost, queue.ok_or_else(Error::not_found)?))
@@ -240,7 +240,7 @@ type Context = Arc<(Arc<Figures>, Arc<Vhost>)>;
 
 struct QueueRow {
     context: Context,
-    queue: Arc<Queue>,
+    queue: Queue,
     is_detailed: bool,
     /// A row of a list has them if the request has asked for them.
     tags: Option<Tags>,
@@ -319,7 +319,7 @@ impl Candidate<'_> {
     fn row(&self) -> QueueRow {
         QueueRow {
             context: Arc::clone(&self.listed.context),
-            queue: Arc::clone(&self.indexed().queue),
+            queue: self.indexed().queue.clone(),
             is_detailed: false,
             tags: self.listed.tags.as_ref().map(|tags| {
                 let found = tags.get(&self.indexed().id);

@@ -311,7 +311,9 @@ impl Mirror {
         let bindings = vhost
             .bindings_of_source(spec.name.as_bytes())
             // The messages of other protocols match a dotted MQTT filter only by its flat key.
-            .flat_map(|it| [(it, Some(it.routing_key.to_vec())), (it, it.flat_key())])
+            .flat_map(|it| {
+                [Some(it.routing_key.to_vec()), it.flat_key()].map(|key| (it.clone(), key))
+            })
             .filter_map(|(it, key)| {
                 let key = ShortString::try_from(&key?[..]).ok()?;
                 Some((key, hop.arguments(&it.arguments)?.to_bytes()))

@@ -5,8 +5,6 @@
 //!
 //! The destination precedes the source, so that the bindings of a queue are adjacent.
 
-use std::cmp::Ordering;
-
 use bytes::Bytes;
 use warren_cluster_core::rows::RowKey;
 use warren_protocol::table::FieldTable;
@@ -75,16 +73,9 @@ impl<'a> BindingFields<'a> {
         Ok((vhost, fields))
     }
 
-    pub(crate) fn order(&self, other: &BindingFields<'_>) -> Ordering {
-        // Strings are compared by length first, because the length precedes the string in a row
-        // key.
-        let strings = |a: &[u8], b: &[u8]| (a.len(), a).cmp(&(b.len(), b));
-        destination_byte(self.destination_kind)
-            .cmp(&destination_byte(other.destination_kind))
-            .then_with(|| strings(self.destination, other.destination))
-            .then_with(|| strings(self.source, other.source))
-            .then_with(|| strings(self.routing_key, other.routing_key))
-            .then_with(|| self.arguments.cmp(other.arguments))
+    /// Decodes the arguments.
+    pub(crate) fn table(&self) -> Result<FieldTable, RowError> {
+        Reader::key(self.arguments).table()
     }
 }
 
@@ -132,7 +123,7 @@ impl<'a> BindingKey<'a> {
             destination: fields.destination,
             source: fields.source,
             routing_key: fields.routing_key,
-            arguments: Reader::key(fields.arguments).table()?,
+            arguments: fields.table()?,
         })
     }
 

@@ -30,10 +30,10 @@ pub const MARKER: &str = "x-mqtt";
 pub const OPTIONS: &str = "x-mqtt-options";
 
 const NAME_BYTES_MAX: usize = 255;
-const SESSION_PREFIX: &[u8] = b"mqtt-subscription-";
+pub(crate) const SESSION_PREFIX: &[u8] = b"mqtt-subscription-";
 const SESSION_SUFFIX: &[u8] = b"qos1";
 /// The length of the dash and the random part at the end of a generated name.
-const GENERATED_BYTES: usize = 23;
+pub(crate) const GENERATED_BYTES: usize = 23;
 const SESSIONS_PREFIX: &[u8] = b"amq.mqtt.sessions.";
 const RETAINED: &[u8] = b"amq.mqtt.retained";
 /// The last character of the name of each of a vhost's session stores.

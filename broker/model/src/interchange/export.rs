@@ -518,14 +518,14 @@ impl File<'_> {
     }
 
     fn bindings(&mut self, vhost: &Vhost) {
-        let written = |binding: &&Arc<Binding>| {
+        let written = |binding: &Binding| {
             vhost.keeps(binding)
                 && ends_exist(vhost, binding)
                 && (self.internal || !touches_internal(vhost, binding))
         };
         let mut bindings: Vec<_> = vhost.bindings().filter(written).collect();
         // Bindings often come in long sorted runs, which only the stable sort merges.
-        bindings.sort_by(|a, b| in_order(a, b));
+        bindings.sort_by(in_order);
         for binding in bindings {
             self.item(|file| {
                 let mut lossy = false;

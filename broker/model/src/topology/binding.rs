@@ -1,53 +1,51 @@
-//! A binding in the topology. It shares its names with its exchange and queue, and stores no copy
-//! of its row key.
+//! A binding, as it is decoded from the index on demand.
 
 use std::ops::Deref;
 use std::sync::Arc;
 
+use smallvec::SmallVec;
 use warren_cluster_core::rows::{RowKey, Version};
 use warren_protocol::table::FieldTable;
 
 use crate::definitions::{BindingFields, DestinationKind, RowStore};
 use crate::names::Name;
 
+/// The number of different [`SharedFields`] that a [`Decoder`] remembers.
+const RECENT_MAX: usize = 8;
+
 /// A binding. All fields except the store and the version are its identity.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Binding {
-    pub(super) shared: Arc<SharedFields>,
+    shared: Arc<SharedFields>,
     pub version: Version,
     pub destination: Name,
     pub routing_key: Name,
 }
 
-/// The fields that consecutive bindings of an exchange mostly have in common.
+/// The fields that the bindings of an exchange mostly have in common.
 #[derive(Debug)]
 pub struct SharedFields {
-    pub(super) vhost: Arc<str>,
+    vhost: Arc<str>,
     pub store: RowStore,
     pub source: Name,
-    pub(super) source_hash: u64,
     pub destination_kind: DestinationKind,
     /// The binding's arguments in canonical order.
-    pub arguments: BindingArguments,
+    pub arguments: FieldTable,
+    encoded_arguments: Name,
 }
 
-/// A field table with its bytes in the row key. Most bindings have none, and then it is one word.
-#[derive(Debug)]
-pub struct BindingArguments(Option<Box<(FieldTable, Box<[u8]>)>>);
-
-impl BindingArguments {
-    pub(super) fn new(table: FieldTable, encoded: &[u8]) -> Self {
-        Self((!encoded.is_empty()).then(|| Box::new((table, encoded.into()))))
-    }
+/// A binding that borrows its fields from a row key or from the index.
+#[derive(Clone, Copy)]
+pub(super) struct BindingRef<'a> {
+    pub(super) fields: BindingFields<'a>,
+    pub(super) store: RowStore,
+    pub(super) version: Version,
 }
 
-impl Deref for BindingArguments {
-    type Target = FieldTable;
-
-    fn deref(&self) -> &FieldTable {
-        static EMPTY: FieldTable = FieldTable(Vec::new());
-        self.0.as_ref().map_or(&EMPTY, |it| &it.0)
-    }
+/// Makes owned bindings that share their equal fields, so that a long list of them stays small.
+pub(super) struct Decoder<'a> {
+    vhost: &'a Arc<str>,
+    recent: SmallVec<[Arc<SharedFields>; RECENT_MAX]>,
 }
 
 impl Deref for Binding {
@@ -61,16 +59,68 @@ impl Deref for Binding {
 impl Binding {
     #[must_use]
     pub fn row_key(&self) -> RowKey {
-        self.fields().encode(&self.vhost)
+        self.borrowed().fields.encode(&self.vhost)
     }
 
-    pub(super) fn fields(&self) -> BindingFields<'_> {
-        BindingFields {
+    pub(super) fn borrowed(&self) -> BindingRef<'_> {
+        let fields = BindingFields {
             destination_kind: self.destination_kind,
             destination: &self.destination,
             source: &self.source,
             routing_key: &self.routing_key,
-            arguments: self.arguments.0.as_ref().map_or(&[], |it| &it.1),
+            arguments: &self.encoded_arguments,
+        };
+        BindingRef {
+            fields,
+            store: self.store,
+            version: self.version,
+        }
+    }
+}
+
+impl BindingRef<'_> {
+    pub(super) fn arguments(&self) -> FieldTable {
+        self.fields
+            .table()
+            .expect("a row with unreadable arguments is not applied")
+    }
+}
+
+impl<'a> Decoder<'a> {
+    pub(super) fn new(vhost: &'a Arc<str>) -> Self {
+        let recent = SmallVec::new();
+        Self { vhost, recent }
+    }
+
+    pub(super) fn decode(&mut self, binding: BindingRef<'_>) -> Binding {
+        let BindingRef {
+            fields,
+            store,
+            version,
+        } = binding;
+        let known = self.recent.iter().find(|it| {
+            (it.store, it.destination_kind) == (store, fields.destination_kind)
+                && *it.source == *fields.source
+                && *it.encoded_arguments == *fields.arguments
+        });
+        let shared = known.cloned().unwrap_or_else(|| {
+            let shared = Arc::new(SharedFields {
+                vhost: Arc::clone(self.vhost),
+                store,
+                source: Name::new(fields.source),
+                destination_kind: fields.destination_kind,
+                arguments: binding.arguments(),
+                encoded_arguments: Name::new(fields.arguments),
+            });
+            self.recent.truncate(RECENT_MAX - 1);
+            self.recent.insert(0, Arc::clone(&shared));
+            shared
+        });
+        Binding {
+            shared,
+            version,
+            destination: Name::new(fields.destination),
+            routing_key: Name::new(fields.routing_key),
         }
     }
 }

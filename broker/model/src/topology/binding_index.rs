@@ -1,144 +1,235 @@
-//! Finds the bindings of a vhost by their identity, their source or their destination.
+//! Stores the bindings of a vhost as packed records, and finds them by their identity, their source
+//! or their destination. The order of each result is the same on all nodes.
 
-use std::hash::BuildHasher;
+use std::iter;
 use std::sync::Arc;
 
-use smallvec::SmallVec;
-use warren_cluster_core::packed_set::{Entry, PackedSet};
+use warren_cluster_core::rows::Version;
 
-use super::entries::{self, Hashed, RowId, Stored};
-use super::{Binding, Seed};
-use crate::definitions::mqtt::client_of_clean_queue;
-use crate::definitions::{BindingFields, DestinationKind};
+use super::Binding;
+use super::binding::{BindingRef, Decoder};
+use crate::definitions::{BindingFields, DestinationKind, RowStore};
+use crate::packed::codec::{self, Buffer, put_number, put_string, take_number, take_string};
+use crate::packed::{Cursor, PackedMap, PageWriter};
 
-/// The bits of a binding's hash that depend only on its destination. One index can therefore find
-/// bindings by identity and by destination.
-const DESTINATION_BITS: u64 = u64::MAX << 32;
+type ByDestination = PackedMap<1024>;
 
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(super) struct BindingIndex {
-    seed: Seed,
-    by_destination: PackedSet<Hashed<Binding>>,
-    by_source: PackedSet<BySource>,
+    /// The key is the destination's kind and name, the source, the routing key and the arguments.
+    /// The value is the version, followed by one byte for a local row.
+    by_destination: ByDestination,
+    /// A multiset of the source, the store, and the destination's kind and name.
+    by_source: PackedMap<512>,
 }
 
-#[derive(Clone, Debug)]
-struct BySource(Arc<Binding>);
+/// Reads the bindings whose keys start with a prefix, without an allocation per binding.
+pub(super) struct Scan<'a> {
+    cursor: Cursor<'a>,
+    record: Buffer,
+}
 
-impl Entry for BySource {
-    type Key = (u64, RowId);
+/// Builds an index from bindings in the order of their row keys.
+pub(super) struct IndexWriter(PageWriter);
 
-    fn key(&self) -> Self::Key {
-        (self.0.source_hash, self.0.row_id())
+fn put_destination(out: &mut Buffer, kind: DestinationKind, name: &[u8]) {
+    out.push(u8::from(kind == DestinationKind::Exchange));
+    put_string(out, name);
+}
+
+fn take_destination<'a>(rest: &mut &'a [u8]) -> (DestinationKind, &'a [u8]) {
+    let kind = match take_number(rest) {
+        0 => DestinationKind::Queue,
+        _ => DestinationKind::Exchange,
+    };
+    (kind, take_string(rest))
+}
+
+fn put_key(out: &mut Buffer, fields: &BindingFields<'_>) {
+    put_destination(out, fields.destination_kind, fields.destination);
+    put_string(out, fields.source);
+    put_string(out, fields.routing_key);
+    put_string(out, fields.arguments);
+}
+
+fn put_value(out: &mut Buffer, binding: BindingRef<'_>) {
+    put_number(out, binding.version.0);
+    if binding.store == RowStore::Local {
+        out.push(0);
     }
+}
+
+fn with_value<'a>(fields: BindingFields<'a>, mut value: &[u8]) -> BindingRef<'a> {
+    let version = Version(take_number(&mut value));
+    let store = match value {
+        [] => RowStore::Replicated,
+        _ => RowStore::Local,
+    };
+    BindingRef {
+        fields,
+        store,
+        version,
+    }
+}
+
+fn put_source_key(binding: BindingRef<'_>, out: &mut Buffer) {
+    put_string(out, binding.fields.source);
+    out.push(binding.store as u8);
+    put_destination(
+        out,
+        binding.fields.destination_kind,
+        binding.fields.destination,
+    );
 }
 
 impl BindingIndex {
-    pub(super) fn new(seed: Seed) -> Self {
-        Self {
-            seed,
-            by_destination: PackedSet::default(),
-            by_source: PackedSet::default(),
+    pub(super) fn is_empty(&self) -> bool {
+        self.by_destination.is_empty()
+    }
+
+    pub(super) fn get<'a>(&self, fields: BindingFields<'a>) -> Option<BindingRef<'a>> {
+        let mut key = Buffer::new();
+        put_key(&mut key, &fields);
+        Some(with_value(fields, self.by_destination.get(&key)?))
+    }
+
+    /// Writes or deletes a binding, and returns the binding that this has removed. A deletion
+    /// leaves a binding with the same identity in the other store.
+    pub(super) fn set<'a>(
+        &mut self,
+        binding: BindingRef<'a>,
+        is_present: bool,
+    ) -> Option<BindingRef<'a>> {
+        let (mut key, mut removed) = (Buffer::new(), None);
+        put_key(&mut key, &binding.fields);
+        self.by_destination.update(&key, |old, value| {
+            let mut old = old.map(|it| with_value(binding.fields, it));
+            removed = old.take_if(|it| is_present || it.store == binding.store);
+            let kept = is_present.then_some(binding).or(old);
+            kept.inspect(|it| put_value(value, *it)).is_some()
+        });
+        if let Some(removed) = removed {
+            key.clear();
+            put_source_key(removed, &mut key);
+            self.by_source.decrement(&key);
         }
+        if is_present {
+            key.clear();
+            put_source_key(binding, &mut key);
+            self.by_source.increment(&key);
+        }
+        removed
     }
 
-    /// The generated queue of a clean MQTT session has the hash of its client id, so that
-    /// [`Self::of_clean_sessions`] needs no index of its own.
-    fn destination_hash(&self, name: &[u8]) -> u64 {
-        self.short_hash(client_of_clean_queue(name).unwrap_or(name))
+    #[inline]
+    fn scan(&self, put_prefix: impl FnOnce(&mut Buffer)) -> Scan<'_> {
+        let mut record = Buffer::new();
+        put_prefix(&mut record);
+        let cursor = self.by_destination.with_prefix(&record);
+        Scan { cursor, record }
     }
 
-    fn short_hash(&self, name: &[u8]) -> u64 {
-        self.seed.hash_one(name) & DESTINATION_BITS
+    pub(super) fn all(&self) -> Scan<'_> {
+        self.scan(|_| {})
     }
 
-    fn hash(&self, fields: &BindingFields<'_>) -> u64 {
-        let rest = (fields.source, fields.routing_key, fields.arguments);
-        self.destination_hash(fields.destination) | self.seed.hash_one(rest) & !DESTINATION_BITS
+    pub(super) fn of_destination(&self, kind: DestinationKind, name: &[u8]) -> Scan<'_> {
+        self.scan(|prefix| put_destination(prefix, kind, name))
     }
 
-    pub(super) fn source_hash(&self, name: &[u8]) -> u64 {
-        self.seed.hash_one(name)
-    }
-
-    pub(super) fn get(&self, fields: &BindingFields<'_>) -> Option<&Arc<Binding>> {
-        entries::find(&self.by_destination, self.hash(fields), |it| {
-            it.fields() == *fields
+    /// The bindings of the queues whose names consist of `start` and `further` more bytes.
+    pub(super) fn of_queues_like(&self, start: &[u8], further: usize) -> Scan<'_> {
+        self.scan(|prefix| {
+            prefix.push(0);
+            put_number(prefix, (start.len() + further) as u64);
+            prefix.extend_from_slice(start);
         })
     }
 
-    /// Adds a binding. The index must not have one with the same identity.
-    pub(super) fn insert(&mut self, binding: &Arc<Binding>) {
-        let hash = self.hash(&binding.fields());
-        self.by_destination
-            .insert(Hashed(hash, Arc::clone(binding)));
-        self.by_source.insert(BySource(Arc::clone(binding)));
+    pub(super) fn of_source<'a>(
+        &'a self,
+        vhost: &'a Arc<str>,
+        source: &[u8],
+        store: RowStore,
+    ) -> impl Iterator<Item = Binding> {
+        let mut record = Buffer::new();
+        put_string(&mut record, source);
+        record.push(store as u8);
+        let mut destinations = self.by_source.with_prefix(&record);
+        let (mut decoder, mut current) = (Decoder::new(vhost), None::<Scan<'a>>);
+        iter::from_fn(move || {
+            loop {
+                while let Some(binding) = current.as_mut().and_then(Scan::advance) {
+                    if binding.store == store {
+                        return Some(decoder.decode(binding));
+                    }
+                }
+                let (kind, name) = take_destination(&mut destinations.advance(&mut record)?);
+                current = Some(self.scan(|prefix| {
+                    put_destination(prefix, kind, name);
+                    put_string(prefix, source);
+                }));
+            }
+        })
     }
 
-    pub(super) fn remove(&mut self, binding: &Binding) {
-        let (hash, id) = (self.hash(&binding.fields()), binding.row_id());
-        self.by_destination.remove(&(hash, id));
-        self.by_source.remove(&(binding.source_hash, id));
+    /// The number of a source's bindings per store and destination.
+    pub(super) fn counts_of_source(&self, source: &[u8]) -> impl Iterator<Item = u64> {
+        let mut record = Buffer::new();
+        put_string(&mut record, source);
+        let mut destinations = self.by_source.with_prefix(&record);
+        iter::from_fn(move || {
+            let mut after_store = &destinations.advance(&mut record)?[1..];
+            take_destination(&mut after_store);
+            Some(codec::count(after_store))
+        })
+    }
+}
+
+impl Scan<'_> {
+    pub(super) fn advance(&mut self) -> Option<BindingRef<'_>> {
+        self.cursor.advance(&mut self.record)?;
+        let mut rest = &self.record[..];
+        let (destination_kind, destination) = take_destination(&mut rest);
+        let fields = BindingFields {
+            destination_kind,
+            destination,
+            source: take_string(&mut rest),
+            routing_key: take_string(&mut rest),
+            arguments: take_string(&mut rest),
+        };
+        Some(with_value(fields, rest))
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = &Arc<Binding>> {
-        self.by_source.iter().map(|it| &it.0)
+    pub(super) fn decoded(mut self, vhost: &Arc<str>) -> impl Iterator<Item = Binding> {
+        let mut decoder = Decoder::new(vhost);
+        iter::from_fn(move || Some(decoder.decode(self.advance()?)))
+    }
+}
+
+impl IndexWriter {
+    pub(super) fn new() -> Self {
+        Self(ByDestination::writer())
     }
 
-    /// The binding of this source that was created last before `id`.
-    pub(super) fn previous(&self, source: &[u8], id: RowId) -> Option<&Binding> {
-        let BySource(found) = self.by_source.floor(&(self.source_hash(source), id))?;
-        (*found.source == *source).then_some(found)
+    /// Appends a binding, or returns false if it is out of order. That happens because the index
+    /// compares arguments by their length first, and row keys do not.
+    pub(super) fn push(&mut self, binding: BindingRef<'_>) -> bool {
+        let mut record = Buffer::new();
+        put_key(&mut record, &binding.fields);
+        let is_next = self.0.accepts(&record);
+        if is_next {
+            put_value(&mut record, binding);
+            self.0.push(&record);
+        }
+        is_next
     }
 
-    /// The bindings of a source, in the order of their creation.
-    pub(super) fn of_source(&self, source: &[u8]) -> impl Iterator<Item = &Arc<Binding>> {
-        let hash = self.source_hash(source);
-        let bindings = self.by_source.iter_from(&(hash, RowId::MIN));
-        bindings
-            .map(|it| &it.0)
-            .take_while(move |it| it.source_hash == hash)
-            .filter(move |it| *it.source == *source)
-    }
-
-    /// The bindings of a destination, in the order of their row keys, which is the same on all
-    /// nodes.
-    pub(super) fn of_destination(
-        &self,
-        kind: DestinationKind,
-        name: &[u8],
-    ) -> impl Iterator<Item = &Arc<Binding>> {
-        let mut bindings: SmallVec<[_; 4]> = self.unordered(kind, name).collect();
-        bindings.sort_unstable_by(|a, b| a.fields().order(&b.fields()));
-        bindings.into_iter()
-    }
-
-    /// The bindings of a destination, in an order that differs between nodes.
-    pub(super) fn unordered(
-        &self,
-        kind: DestinationKind,
-        name: &[u8],
-    ) -> impl Iterator<Item = &Arc<Binding>> {
-        self.with_hash(self.destination_hash(name))
-            .filter(move |it| it.destination_kind == kind && *it.destination == *name)
-    }
-
-    /// The bindings of the queues whose names were generated for this MQTT client.
-    pub(super) fn of_clean_sessions(
-        &self,
-        client_id: &[u8],
-    ) -> impl Iterator<Item = &Arc<Binding>> {
-        self.with_hash(self.short_hash(client_id))
-            .filter(move |it| {
-                it.destination_kind == DestinationKind::Queue
-                    && client_of_clean_queue(&it.destination) == Some(client_id)
-            })
-    }
-
-    fn with_hash(&self, hash: u64) -> impl Iterator<Item = &Arc<Binding>> {
-        let entries = self.by_destination.iter_from(&(hash, RowId::MIN));
-        entries
-            .take_while(move |it| it.0 & DESTINATION_BITS == hash)
-            .map(|it| &it.1)
+    /// `pushed` are the appended bindings again. They are sorted fastest if grouped by source.
+    pub(super) fn finish<'a>(self, pushed: impl Iterator<Item = BindingRef<'a>>) -> BindingIndex {
+        BindingIndex {
+            by_destination: PackedMap::from_writer(self.0),
+            by_source: PackedMap::counting(pushed, put_source_key),
+        }
     }
 }

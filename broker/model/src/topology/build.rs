@@ -5,29 +5,26 @@
 //! object links the bindings that were waiting for it, and a deleted object leaves its bindings
 //! dangling.
 
-use std::hash::BuildHasher;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 
 use imbl::OrdSet;
-use warren_cluster_core::packed_set::PackedSet;
 use warren_cluster_core::rows::{Change, RowKey, Version};
 
 use super::binding_index::BindingIndex;
-use super::entries::{Hashed, RowId, Stored};
-use super::table::{Table, Target};
+use super::load::{self, Loaded};
+use super::queue_index::QueueIndex;
+use super::table::Table;
 use super::{
-    ApplyError, Binding, BindingArguments, Exchange, Grants, Indexes, Map, Permission, Queue, Seed,
-    SharedFields, TopicPermission, Topology, User, Vhost,
+    ApplyError, Exchange, Grants, Indexes, Map, Permission, Queue, Seed, TopicPermission, Topology,
+    User, Vhost,
 };
-use super::{apply_order, effective_options};
 use crate::definitions::links::Component;
 use crate::definitions::{
-    BindingFields, BindingKey, ClientRule, ConnectionRow, DestinationKind, ExchangeKey,
-    ExchangeRow, IncarnationRow, InitialVersion, Mute, OptionalCheck, ParameterKey, ParameterRow,
-    Pattern, PermissionKey, PermissionRow, PolicyKey, PolicyKind, PolicyRow, Predeclared, QueueKey,
-    QueueRow, RowError, RowStore, Selector, Tombstone, TopicPermissionKey, TopicPermissionRow,
-    UserKey, UserRow, VhostKey, VhostLimits, VhostRow, kind,
+    BindingFields, BindingKey, ClientRule, ConnectionRow, ExchangeKey, ExchangeRow, IncarnationRow,
+    InitialVersion, Mute, OptionalCheck, ParameterKey, ParameterRow, Pattern, PermissionKey,
+    PermissionRow, PolicyKey, PolicyKind, PolicyRow, Predeclared, QueueKey, RowError, RowStore,
+    Selector, Tombstone, TopicPermissionKey, TopicPermissionRow, UserKey, UserRow, VhostKey,
+    VhostLimits, VhostRow, kind,
 };
 use crate::names::Name;
 
@@ -39,6 +36,14 @@ pub(super) struct Step<'a> {
     pub(super) change: &'a Change,
 }
 
+/// Whether the change is a part of deleting queues. The order of such changes does not matter.
+fn is_deletion(change: &Change) -> bool {
+    matches!(
+        (change.row.kind, &change.value),
+        (kind::QUEUE | kind::BINDING, None) | (kind::TOMBSTONE, Some(_))
+    )
+}
+
 impl Topology {
     /// Applies a store's changes in the order of their versions.
     ///
@@ -47,24 +52,44 @@ impl Topology {
     pub fn apply(&mut self, store: RowStore, changes: &[Change]) -> Result<(), ApplyError> {
         self.serial += 1;
         let mut result = Ok(());
-        apply_order::for_each(changes, |change| {
+        let mut apply = |topology: &mut Self, change: &Change| {
             let step = Step {
                 store,
-                serial: self.serial,
-                seed: self.seed,
+                serial: topology.serial,
+                seed: topology.seed,
                 change,
             };
-            let applied = self.apply_row(&step);
-            let tracked = self.indexes.unreadable.track(store, change, applied);
+            let applied = topology.apply_row(&step);
+            let tracked = topology.indexes.unreadable.track(store, change, applied);
             if result.is_ok() {
                 result = tracked;
             }
-            let version = match store {
-                RowStore::Replicated => &mut self.replicated,
-                RowStore::Local => &mut self.local,
-            };
-            *version = change.version.max(*version);
-        });
+        };
+        let mut loaded = Loaded::new();
+        let runs =
+            changes.chunk_by(|a, b| is_deletion(a) && is_deletion(b) || load::is_same_run(a, b));
+        for run in runs {
+            if let Some(skipped) = self.load(store, run, &mut loaded) {
+                skipped.into_iter().for_each(|it| apply(self, it));
+                continue;
+            }
+            load::forget_changed(&mut loaded, run);
+            if is_deletion(&run[0]) && run[0].row.kind == kind::QUEUE {
+                // The bindings are deleted first. Otherwise each would be recorded as dangling once
+                // its queue is deleted.
+                run.iter().rev().for_each(|it| apply(self, it));
+            } else {
+                run.iter().for_each(|it| apply(self, it));
+            }
+        }
+        let version = match store {
+            RowStore::Replicated => &mut self.replicated,
+            RowStore::Local => &mut self.local,
+        };
+        *version = changes
+            .iter()
+            .map(|it| it.version)
+            .fold(*version, Version::max);
         result
     }
 
@@ -98,29 +123,17 @@ impl Topology {
                 let row = step.value(ExchangeRow::decode)?;
                 self.in_vhost(key.vhost, step, |vhost, indexes| match row {
                     Some(row) => vhost.put_exchange(key.name, row, step, indexes),
-                    None => vhost.delete_exchange(key.name, step, indexes),
+                    None => vhost.delete_exchange(key.name, step.store, indexes),
                 });
                 Ok(())
             }
-            kind::QUEUE => {
-                let key = QueueKey::decode(&step.change.row.key)?;
-                let row = step.value(|value| self.indexes.queue_row(value))?;
-                self.in_vhost(key.vhost, step, |vhost, indexes| match row {
-                    Some(row) => vhost.put_queue(key.name, row, step, indexes),
-                    None => vhost.delete_queue(key.name, step, indexes),
-                });
-                Ok(())
-            }
+            kind::QUEUE => self.apply_queue(step),
             kind::BINDING => {
-                let key = BindingKey::decode(&step.change.row.key)?;
-                let present = step.value(BindingKey::check_value)?.is_some();
                 let (vhost, fields) = BindingFields::decode(&step.change.row.key)?;
+                fields.table()?;
+                step.value(BindingKey::check_value)?;
                 self.in_vhost(vhost, step, |vhost, indexes| {
-                    vhost.delete_binding(&fields, step, indexes);
-                    if present {
-                        let arguments = BindingArguments::new(key.arguments, fields.arguments);
-                        vhost.put_binding(fields, arguments, step, indexes);
-                    }
+                    vhost.set_binding(fields, step, indexes);
                 });
                 Ok(())
             }
@@ -141,6 +154,56 @@ impl Topology {
             kind::LINK_STATE => self.apply_link_state(step.change),
             // Rows of other kinds are not part of the topology.
             _ => Ok(()),
+        }
+    }
+
+    fn apply_queue(&mut self, step: &Step<'_>) -> Result<(), RowError> {
+        let key = QueueKey::decode(&step.change.row.key)?;
+        let (store, version) = (step.store, step.change.version);
+        let fields = step.value(|value| self.queue_fields(key.vhost, (store, version), value))?;
+        let new = fields.map(|it| Queue::new(it.row.id(store, version), key.name, it));
+        if let Some(new) = &new {
+            self.free_id(new);
+        }
+        let (mut removed, mut added) = (None, None);
+        self.in_vhost(key.vhost, step, |vhost, indexes| {
+            if let Some(known) = vhost.queue(key.name).cloned() {
+                // Two nodes may have declared the same name while they could not reach each other.
+                // The replicated queue then wins, and a deletion affects only its own store.
+                if known.store < store || known.store > store && new.is_none() {
+                    return;
+                }
+                if let Some(new) = new
+                    .as_ref()
+                    .filter(|it| it.destination() == known.destination())
+                {
+                    return vhost.replace_queue(&known, new, indexes);
+                }
+                vhost.remove_queue(&known, indexes);
+                removed = Some(known.id());
+            }
+            added = new.inspect(|it| vhost.add_queue(it, indexes));
+        });
+        if let Some(id) = removed {
+            self.unregister_id(id);
+            self.indexes.trim_recent_rows();
+        }
+        if let Some(queue) = added {
+            self.register_id(queue.id(), &queue.vhost);
+        }
+        Ok(())
+    }
+
+    /// Removes another queue that has the id of `new`. A node can have such a queue from a history
+    /// that a forced recovery has discarded. A later change replaces or deletes its row.
+    fn free_id(&mut self, new: &Queue) {
+        let is_other = |it: &&Queue| (&it.vhost, &it.name) != (&new.vhost, &new.name);
+        if let Some(other) = self.queue(new.id()).filter(is_other).cloned()
+            && let Some(vhost) = self.vhosts.get_mut(&other.vhost).map(Arc::make_mut)
+        {
+            vhost.serial = self.serial;
+            vhost.remove_queue(&other, &mut self.indexes);
+            self.unregister_id(other.id());
         }
     }
 
@@ -184,7 +247,7 @@ impl Topology {
             let is_on = row.is_some();
             self.in_vhost(key.vhost, step, |vhost, _| {
                 vhost.is_traced = is_on;
-                vhost.track_refusing(None, None);
+                vhost.update_may_refuse();
             });
             self.traces = self.vhosts.values().any(|vhost| vhost.is_traced);
         } else if key == ParameterKey::protection(key.vhost) {
@@ -240,6 +303,7 @@ impl Topology {
             (Some(_), None) => {
                 if let Some(vhost) = self.vhosts.remove(name) {
                     self.indexes.forget_vhost(&vhost);
+                    vhost.queues().for_each(|it| self.unregister_id(it.id()));
                 }
             }
             (None, None) => {}
@@ -424,14 +488,14 @@ impl Vhost {
             row,
             serial: step.serial,
             exchanges,
-            queues: PackedSet::default(),
-            bindings: BindingIndex::new(step.seed),
+            queues: QueueIndex::new(step.seed, []),
+            bindings: BindingIndex::default(),
             unbound: OrdSet::new(),
             policies: Arc::default(),
             link_parameters: Default::default(),
             client_rules: Default::default(),
             limits: None,
-            refusing: PackedSet::default(),
+            refusing: Default::default(),
             may_refuse: false,
             is_traced: false,
             is_protected: false,
@@ -442,7 +506,7 @@ impl Vhost {
     fn put_policy(&mut self, key: PolicyKey<'_>, row: Option<PolicyRow>, step: &Step<'_>) {
         let policies = Arc::make_mut(&mut self.policies);
         policies.put(key.kind, key.name, row, step.change.version);
-        self.track_refusing(None, None);
+        self.update_may_refuse();
         self.update_alternates(step.serial);
     }
 
@@ -472,276 +536,5 @@ impl Vhost {
         let policy = self.policies.find(PolicyKind::User, name, takes)?;
         let alternate = policy.row.definition.get("alternate-exchange")?;
         alternate.as_long_str().map(Box::from)
-    }
-
-    fn put_exchange(
-        &mut self,
-        name: &[u8],
-        row: ExchangeRow,
-        step: &Step<'_>,
-        indexes: &mut Indexes,
-    ) {
-        self.unbound.remove(name);
-        if let Some(present) = self.exchanges.get_mut(name) {
-            // If the type or the arguments differ, the exchange was deleted and declared again. A
-            // node that was disconnected sees only the final row.
-            if (present.row.kind, &present.row.arguments) == (row.kind, &row.arguments) {
-                let exchange = Arc::make_mut(present);
-                exchange.row = row;
-                exchange.version = step.change.version;
-                exchange.store = step.store;
-                exchange.generation = step.serial;
-                return;
-            }
-            self.remove_exchange(name, indexes);
-        }
-        let name = Name::new(name);
-        let exchange = Exchange {
-            name: name.clone(),
-            store: step.store,
-            version: step.change.version,
-            table: Table::new(&row, step.seed),
-            own: row.own_queue(),
-            row,
-            generation: step.serial,
-            by_policy: self.alternate_by_policy(&name),
-        };
-        self.exchanges.insert(name.clone(), Arc::new(exchange));
-        let mut waiting: Vec<_> = self.bindings_of_source(&name).cloned().collect();
-        waiting.extend(
-            self.bindings_of_destination(DestinationKind::Exchange, &name)
-                .filter(|binding| binding.source != name)
-                .cloned(),
-        );
-        for binding in waiting {
-            self.link(&binding, step.serial, indexes);
-        }
-    }
-
-    fn delete_exchange(&mut self, name: &[u8], step: &Step<'_>, indexes: &mut Indexes) {
-        let stored = |exchange: &Arc<Exchange>| exchange.store == step.store;
-        if !self.exchanges.get(name).is_some_and(stored) {
-            return;
-        }
-        self.remove_exchange(name, indexes);
-    }
-
-    fn remove_exchange(&mut self, name: &[u8], indexes: &mut Indexes) {
-        let serial = self.serial;
-        let incoming: Vec<_> = self
-            .bindings_of_destination(DestinationKind::Exchange, name)
-            .cloned()
-            .collect();
-        for binding in incoming {
-            self.unlink(&binding, serial);
-            indexes.dangle_binding(&binding);
-        }
-        let outgoing: Vec<_> = self.bindings_of_source(name).cloned().collect();
-        self.exchanges.remove(name);
-        self.unbound.remove(name);
-        for binding in outgoing {
-            indexes.dangle_binding(&binding);
-        }
-    }
-
-    fn put_queue(
-        &mut self,
-        name: &[u8],
-        row: Arc<QueueRow>,
-        step: &Step<'_>,
-        indexes: &mut Indexes,
-    ) {
-        let known = self.queue(name).cloned();
-        // Two nodes may have declared the same name while they could not reach each other.
-        let outranked = |known: &Arc<Queue>| known.store < step.store;
-        if known.as_ref().is_some_and(outranked) {
-            return;
-        }
-        let queue = Arc::new(Queue {
-            vhost: self.name.clone(),
-            name: known
-                .as_ref()
-                .map_or_else(|| Name::new(name), |known| known.name.clone()),
-            store: step.store,
-            version: step.change.version,
-            row,
-            known: AtomicU64::new(effective_options::UNKNOWN),
-        });
-        let moved = known
-            .as_ref()
-            .is_none_or(|known| known.destination() != queue.destination());
-        let hash = self.seed.hash_one(name);
-        let before = match known {
-            Some(known) if moved => {
-                self.remove_queue(&known, step.serial, indexes);
-                None
-            }
-            Some(known) => self.queues.remove(&(hash, known.row_id())),
-            None => None,
-        };
-        self.queues.insert(Hashed(hash, Arc::clone(&queue)));
-        self.track_refusing(before.as_ref().map(|it| &*it.1), Some(&queue));
-        indexes.add_queue(&queue);
-        if moved {
-            let waiting: Vec<_> = self
-                .bindings_of_destination(DestinationKind::Queue, name)
-                .cloned()
-                .collect();
-            for binding in waiting {
-                self.link(&binding, step.serial, indexes);
-            }
-        }
-    }
-
-    fn delete_queue(&mut self, name: &[u8], step: &Step<'_>, indexes: &mut Indexes) {
-        let known = self.queue(name).cloned();
-        if let Some(known) = known.filter(|known| known.store == step.store) {
-            self.remove_queue(&known, step.serial, indexes);
-        }
-    }
-
-    fn remove_queue(&mut self, queue: &Queue, serial: u64, indexes: &mut Indexes) {
-        let incoming: Vec<_> = self
-            .bindings_of_destination(DestinationKind::Queue, &queue.name)
-            .cloned()
-            .collect();
-        for binding in incoming {
-            self.unlink(&binding, serial);
-            indexes.dangle_binding(&binding);
-        }
-        let hash = self.seed.hash_one(&*queue.name);
-        let gone = self.queues.remove(&(hash, queue.row_id()));
-        self.track_refusing(gone.as_ref().map(|it| &*it.1), None);
-        indexes.remove_queue(queue);
-    }
-
-    /// Updates `refusing` and `may_refuse` after a change of a queue, a policy or tracing.
-    fn track_refusing(&mut self, gone: Option<&Queue>, come: Option<&Queue>) {
-        let refuses = |it: &&Queue| effective_options::refuses(it.row.arguments.get("x-overflow"));
-        if let Some(queue) = gone.filter(refuses) {
-            self.refusing.remove(&(queue.row.shard, queue.id()));
-        }
-        if let Some(queue) = come.filter(refuses) {
-            self.refusing.insert((queue.row.shard, queue.id()));
-        }
-        let by_policy = self.policies.concern_publishers;
-        self.may_refuse = !self.refusing.is_empty() || by_policy || self.is_traced;
-    }
-
-    fn put_binding(
-        &mut self,
-        key: BindingFields<'_>,
-        arguments: BindingArguments,
-        step: &Step<'_>,
-        indexes: &mut Indexes,
-    ) {
-        let end = self.end(key.destination_kind, key.destination);
-        let (destination, target) = end.unzip();
-        let destination = destination.map_or_else(|| Name::new(key.destination), Name::clone);
-        let id = RowId::new(step.store, step.change.version);
-        let previous = self.bindings.previous(key.source, id);
-        // Queues are mostly bound by their own name, or all with the same key.
-        let known_keys = [Some(&destination), previous.map(|it| &it.routing_key)];
-        let routing_key = known_keys
-            .into_iter()
-            .flatten()
-            .find(|it| it.as_bytes() == key.routing_key);
-        let is_similar = |it: &&Binding| {
-            (it.store, it.destination_kind, it.fields().arguments)
-                == (step.store, key.destination_kind, key.arguments)
-        };
-        let shared = previous.filter(is_similar).map(|it| Arc::clone(&it.shared));
-        let shared = shared.unwrap_or_else(|| {
-            let source = self.exchanges.get(key.source);
-            Arc::new(SharedFields {
-                vhost: Arc::clone(&self.name),
-                store: step.store,
-                source: source.map_or_else(|| Name::new(key.source), |it| it.name.clone()),
-                source_hash: self.bindings.source_hash(key.source),
-                destination_kind: key.destination_kind,
-                arguments,
-            })
-        });
-        let binding = Arc::new(Binding {
-            shared,
-            version: step.change.version,
-            routing_key: routing_key.map_or_else(|| Name::new(key.routing_key), Name::clone),
-            destination,
-        });
-        self.unbound.remove(&binding.source);
-        self.bindings.insert(&binding);
-        self.link_to(target, &binding, step.serial, indexes);
-    }
-
-    fn delete_binding(&mut self, key: &BindingFields<'_>, step: &Step<'_>, indexes: &mut Indexes) {
-        let Some(binding) = self.bindings.get(key).cloned() else {
-            return;
-        };
-        // A row with the same identity in the other store stays, unless this row replaces it.
-        if binding.store != step.store && step.change.value.is_none() {
-            return;
-        }
-        self.unlink(&binding, step.serial);
-        indexes.settle(&step.change.row, binding.store);
-        self.bindings.remove(&binding);
-        let source = self.exchanges.get(&binding.source);
-        let goes = source.is_some_and(|source| source.row.auto_delete);
-        if goes && self.bindings_of_source(&binding.source).next().is_none() {
-            self.unbound.insert(binding.source.clone());
-        }
-    }
-
-    /// The binding's destination, if it exists.
-    fn target(&self, binding: &Binding) -> Option<Target> {
-        Some(self.end(binding.destination_kind, &binding.destination)?.1)
-    }
-
-    /// The shared name and the target of a queue or exchange.
-    fn end(&self, kind: DestinationKind, name: &[u8]) -> Option<(&Name, Target)> {
-        match kind {
-            DestinationKind::Queue => {
-                let queue = self.queue(name)?;
-                Some((&queue.name, Target::Queue(queue.destination())))
-            }
-            DestinationKind::Exchange => {
-                let name = &self.exchanges.get(name)?.name;
-                Some((name, Target::Exchange(name.clone())))
-            }
-        }
-    }
-
-    /// Adds the binding to its source's table, or lists it as dangling if an end is missing.
-    fn link(&mut self, binding: &Arc<Binding>, serial: u64, indexes: &mut Indexes) {
-        self.link_to(self.target(binding), binding, serial, indexes);
-    }
-
-    fn link_to(
-        &mut self,
-        target: Option<Target>,
-        binding: &Arc<Binding>,
-        serial: u64,
-        indexes: &mut Indexes,
-    ) {
-        match (target, self.exchanges.get_mut(&binding.source)) {
-            (Some(target), Some(source)) => {
-                let source = Arc::make_mut(source);
-                source.generation = serial;
-                source.table.insert(binding, target);
-                if !indexes.dangling.is_empty() {
-                    indexes.settle(&binding.row_key(), binding.store);
-                }
-            }
-            _ => indexes.dangle_binding(binding),
-        }
-    }
-
-    /// Removes the binding from its source's table. Both ends must still exist.
-    fn unlink(&mut self, binding: &Binding, serial: u64) {
-        let target = self.target(binding);
-        if let (Some(target), Some(source)) = (target, self.exchanges.get_mut(&binding.source)) {
-            let source = Arc::make_mut(source);
-            source.generation = serial;
-            source.table.remove(binding, target);
-        }
     }
 }

@@ -218,7 +218,7 @@ impl Vhost {
     #[must_use]
     #[inline]
     pub fn queue_may_refuse(&self, to: Destination) -> bool {
-        self.policies.concern_publishers || self.refusing.get(&(to.shard, to.queue)).is_some()
+        self.policies.concern_publishers || self.refusing.contains(to.pair())
     }
 
     /// The rules for a message with these headers that is published to the queue.

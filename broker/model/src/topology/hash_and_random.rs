@@ -9,7 +9,8 @@ use std::sync::Arc;
 use warren_protocol::Properties;
 use warren_protocol::table::{FieldTable, Value};
 
-use super::table::{Link, Target};
+use super::table::Link;
+use super::target::Target;
 use crate::definitions::{ExchangeKind, QueueKind};
 use crate::exception::Exception;
 use crate::splitmix::mix;

@@ -12,8 +12,8 @@ use imbl::OrdMap;
 use smallvec::SmallVec;
 use warren_protocol::table::{FieldTable, FieldValue, Table as RawTable, Value};
 
-use super::Binding;
-use super::table::{Link, Target};
+use super::table::Link;
+use super::target::TargetRef;
 use crate::exception::Exception;
 
 const X_MATCH: &str = "x-match";
@@ -32,7 +32,7 @@ pub(super) struct HeadersTable(OrdMap<Link, Matcher>);
 #[derive(Clone)]
 struct Matcher {
     mode: Mode,
-    binding: Arc<Binding>,
+    arguments: Arc<FieldTable>,
 }
 
 /// The meaning of `x-match`.
@@ -43,11 +43,14 @@ struct Mode {
 }
 
 impl HeadersTable {
-    pub(super) fn insert(&mut self, binding: &Arc<Binding>, link: Link) {
+    pub(super) fn insert(&mut self, arguments: FieldTable, link: Link) {
         // Bindings are validated when they are created. An unknown mode is treated as "all".
-        let mode = Mode::of(&binding.arguments).unwrap_or(Mode::ALL);
-        let binding = Arc::clone(binding);
-        self.0.insert(link, Matcher { mode, binding });
+        let mode = Mode::of(&arguments).unwrap_or(Mode::ALL);
+        // Neighbours often have the same arguments, and then share them.
+        let previous = self.0.get_prev(&link).map(|it| &it.1.arguments);
+        let shared = previous.filter(|it| ***it == arguments).cloned();
+        let arguments = shared.unwrap_or_else(|| Arc::new(arguments));
+        self.0.insert(link, Matcher { mode, arguments });
     }
 
     pub(super) fn remove(&mut self, link: &Link) {
@@ -55,11 +58,11 @@ impl HeadersTable {
     }
 
     /// Calls `show` with the target of each binding that these headers match.
-    pub(super) fn for_each<'a>(&'a self, headers: RawTable<'_>, mut show: impl FnMut(&'a Target)) {
+    pub(super) fn for_each(&self, headers: RawTable<'_>, mut show: impl FnMut(TargetRef<'_>)) {
         let headers = Headers::read(headers);
         for (link, matcher) in &self.0 {
             if matcher.accepts(&headers) {
-                show(&link.target);
+                show(link.target.borrowed());
             }
         }
     }
@@ -126,7 +129,7 @@ impl Mode {
 
 impl Matcher {
     fn accepts(&self, headers: &Headers<'_>) -> bool {
-        for (name, wanted) in self.binding.arguments.iter() {
+        for (name, wanted) in self.arguments.iter() {
             let name = name.as_bytes();
             if name == X_MATCH.as_bytes() || (!self.mode.with_x && name.starts_with(b"x-")) {
                 continue;

@@ -1,85 +1,69 @@
-//! Maintains the indexes that span all vhosts: queues by id, shard and owner, and dangling rows.
+//! Maintains the indexes that span all vhosts: queues by shard and owner, and dangling rows.
 
 use std::sync::Arc;
 
 use warren_cluster_core::rows::{RowKey, Version};
 
+use super::binding::BindingRef;
 use super::build::Step;
-use super::entries::{ById, ByShard};
-use super::{Binding, Dangling, Indexes, Queue, Vhost};
-use crate::definitions::{
-    ExchangeKey, PolicyKey, QueueKind, QueueRow, RowError, RowStore, Tombstone, kind,
-};
-use crate::ids::QueueId;
+use super::queue_index::QueueIndex;
+use super::{Dangling, Indexes, Queue, Vhost};
+use crate::definitions::{ExchangeKey, PolicyKey, QueueKind, QueueRow, RowStore, Tombstone, kind};
+use crate::names::Name;
 
-/// The maximum number of distinct queue rows that are shared. A row includes its shard, so this
-/// covers 64 sets of arguments in the default 64 shards.
-const SHARED_ROWS_MAX: usize = 4096;
-const SHARED_ROW_BYTES_MAX: usize = 512;
+fn by_node(queue: &Queue) -> Option<(u64, u64)> {
+    Some((queue.row.owning_incarnation()?.node.0, queue.id().0))
+}
+
+fn by_owner(queue: &Queue) -> Option<(u64, u64)> {
+    Some((queue.row.owner.as_ref()?.session.0, queue.id().0))
+}
 
 impl Indexes {
-    /// Decodes a queue's row, or shares the row of an earlier queue that has the same bytes.
-    pub(super) fn queue_row(&mut self, value: &[u8]) -> Result<Arc<QueueRow>, RowError> {
-        if let Some(row) = self.queue_rows.get(value) {
-            return Ok(Arc::clone(row));
-        }
-        let row = Arc::new(QueueRow::decode(value)?);
-        // The row of an exclusive queue names its owner, so only that owner's queues can share it.
-        if let Some(owner) = &row.owner
-            && let Some((_, id)) = self.owned.floor(&(owner.session, QueueId(u64::MAX)))
-            && let Some(ById(_, previous)) = self.queues.get(id)
-            && previous.row == row
+    /// Adds or removes a queue.
+    pub(super) fn set_queue(&mut self, queue: &Queue, is_present: bool) {
+        if self
+            .queues_by_shard
+            .set(queue.destination().pair(), is_present)
+            != is_present
         {
-            return Ok(Arc::clone(&previous.row));
+            self.count_queue(queue, is_present);
         }
-        let is_unique = row.is_exclusive() || row.created.is_some();
-        if !is_unique && value.len() <= SHARED_ROW_BYTES_MAX {
-            if self.queue_rows.len() >= SHARED_ROWS_MAX {
-                self.queue_rows.clear();
-            }
-            self.queue_rows.insert(value.into(), Arc::clone(&row));
+        if let Some(pair) = by_node(queue) {
+            self.queues_by_node.set(pair, is_present);
         }
-        Ok(row)
-    }
-
-    pub(super) fn add_queue(&mut self, queue: &Arc<Queue>) {
-        if queue.row.kind == QueueKind::Stream {
-            self.streams.insert(queue.id());
-        }
-        self.queues.insert(ById(queue.id(), Arc::clone(queue)));
-        let replaced = self.queues_by_shard.insert(ByShard(Arc::clone(queue)));
-        if replaced.is_none() {
-            *self.queue_counts.entry(queue.row.shard).or_insert(0) += 1;
-        }
-        if let Some(home) = queue.row.owning_incarnation() {
-            self.queues_by_node.insert((home.node, queue.id()));
-        }
-        if let Some(owner) = &queue.row.owner {
-            self.owned.insert((owner.session, queue.id()));
+        if let Some(pair) = by_owner(queue) {
+            self.owned.set(pair, is_present);
         }
     }
 
-    pub(super) fn remove_queue(&mut self, queue: &Queue) {
-        if queue.row.kind == QueueKind::Stream {
-            self.streams.remove(&queue.id());
+    pub(super) fn add_queues(&mut self, queues: &QueueIndex) {
+        queues.iter().for_each(|it| self.count_queue(it, true));
+        self.queues_by_shard
+            .extend(queues.iter().map(|it| it.destination().pair()));
+        self.queues_by_node
+            .extend(queues.iter().filter_map(by_node));
+        self.owned.extend(queues.iter().filter_map(by_owner));
+    }
+
+    fn count_queue(&mut self, queue: &Queue, is_added: bool) {
+        match (queue.row.kind, is_added) {
+            (QueueKind::Stream, true) => _ = self.streams.insert(queue.id()),
+            (QueueKind::Stream, false) => _ = self.streams.remove(&queue.id()),
+            _ => {}
         }
-        let id = queue.id();
-        self.queues.remove(&id);
         let shard = queue.row.shard;
-        if self.queues_by_shard.remove(&queue.destination()).is_some() {
-            match self.queue_counts.get_mut(&shard) {
-                Some(count) if *count > 1 => *count -= 1,
-                _ => {
-                    self.queue_counts.remove(&shard);
-                }
-            }
+        match (self.queue_counts.get_mut(&shard), is_added) {
+            (Some(count), true) => *count += 1,
+            (None, true) => _ = self.queue_counts.insert(shard, 1),
+            (Some(count), false) if *count > 1 => *count -= 1,
+            (_, false) => _ = self.queue_counts.remove(&shard),
         }
-        if let Some(home) = queue.row.owning_incarnation() {
-            self.queues_by_node.remove(&(home.node, id));
-        }
-        if let Some(owner) = &queue.row.owner {
-            self.owned.remove(&(owner.session, queue.id()));
-        }
+    }
+
+    /// Whether an earlier row with this key is listed as dangling or unreadable.
+    pub(super) fn is_flagged(&self, store: RowStore, row: &RowKey) -> bool {
+        self.dangling.contains_key(row) || self.unreadable.contains(store, row)
     }
 
     /// Lists a row whose vhost does not exist as dangling.
@@ -122,8 +106,13 @@ impl Indexes {
         self.dangling.insert(row, it);
     }
 
-    pub(super) fn dangle_binding(&mut self, binding: &Binding) {
-        self.dangle_known(binding.row_key(), binding.store, binding.version, None);
+    pub(super) fn dangle_binding(&mut self, vhost: &str, binding: BindingRef<'_>) {
+        self.dangle_known(
+            binding.fields.encode(vhost),
+            binding.store,
+            binding.version,
+            None,
+        );
     }
 
     /// Removes a row from the dangling ones, because it is now linked or was deleted.
@@ -139,9 +128,9 @@ impl Indexes {
     /// Lists all remaining rows of a deleted vhost as dangling.
     pub(super) fn forget_vhost(&mut self, vhost: &Vhost) {
         for queue in vhost.queues() {
-            self.remove_queue(queue);
+            self.set_queue(queue, false);
             let tombstone = Some(queue.tombstone());
-            self.dangle_known(queue.row_key(), queue.store, queue.version, tombstone);
+            self.dangle_known(queue.row_key(), queue.store, queue.version(), tombstone);
         }
         for exchange in vhost.exchanges.values() {
             if exchange.is_predeclared() {
@@ -153,8 +142,14 @@ impl Indexes {
             };
             self.dangle_known(key.encode(), exchange.store, exchange.version, None);
         }
-        for binding in vhost.bindings() {
-            self.dangle_binding(binding);
+        let mut bindings = vhost.bindings.all();
+        while let Some(binding) = bindings.advance() {
+            self.dangle_binding(&vhost.name, binding);
+            let source = binding.fields.source;
+            if vhost.exchange(source).is_none() {
+                self.missing_sources
+                    .remove(&(Arc::clone(&vhost.name), Name::new(source)));
+            }
         }
         for policy in vhost.policies.iter() {
             let key = PolicyKey {

@@ -10,10 +10,9 @@
 //! - Every vhost has the predeclared exchanges, which have no rows.
 //! - An exchange's `generation` changes whenever its own routing changes, and is never reused for
 //!   an exchange of the same name.
-//! - Each name is stored once and shared.
+//! - An ordinary queue or binding has no allocation of its own (decision 0170).
 
 use std::hash::BuildHasher;
-use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
@@ -26,15 +25,14 @@ use warren_cluster_core::rows::{RowKey, Transaction, Version};
 
 use crate::definitions::mqtt::MqttLimits;
 use crate::definitions::{
-    ARGON_SINCE, ExchangeKey, ExchangeRow, HOLDING_QUEUE, HashingAlgorithm, IncarnationRow,
-    InitialVersion, Mute, NodeIncarnation, OptionalCheck, OwnQueue, ParameterRow, Pattern,
-    PermissionRow, QueueKey, QueueKind, QueueRow, RowStore, Tombstone, TopicPermissionRow, UserRow,
-    VhostLimits, VhostRow, changes,
+    ARGON_SINCE, ExchangeKey, ExchangeRow, HashingAlgorithm, IncarnationRow, InitialVersion, Mute,
+    NodeIncarnation, OptionalCheck, OwnQueue, ParameterRow, Pattern, PermissionRow, QueueKind,
+    RowStore, Tombstone, TopicPermissionRow, UserRow, VhostLimits, VhostRow, changes,
 };
 use crate::ids::{QueueId, SessionId};
 use crate::names::Name;
+use crate::packed::PairSet;
 
-mod apply_order;
 mod binding;
 mod binding_index;
 mod build;
@@ -43,36 +41,43 @@ mod connection_counts;
 mod direct;
 mod disabled_patterns;
 mod effective_options;
-mod entries;
 pub mod hash_and_random;
 pub mod headers;
+mod id_ranges;
 mod indexes;
 mod link_parameters;
 mod link_states;
+mod linking;
+mod load;
 mod mqtt;
 pub mod new_policies;
 pub mod object_limits;
 mod password_cache;
 mod policies;
 pub mod policy_change;
+mod queue;
+mod queue_index;
 mod read_replicas;
 pub mod route;
+mod shared_rows;
 mod table;
+mod target;
 mod topic;
 mod unreadable;
 mod vhost;
 mod web_sessions;
 
-pub use binding::{Binding, BindingArguments, SharedFields};
+pub use binding::{Binding, SharedFields};
 use binding_index::BindingIndex;
 pub use client_rules::ClientRules;
 pub use connection_counts::Open;
 use connection_counts::Usage;
 pub use effective_options::{PublishRules, explain};
-use entries::{ById, ByShard, Hashed};
 pub use link_parameters::{LinkParameter, LinkParameters};
 pub use password_cache::PasswordCache;
 pub use policies::{Policies, Policy};
+pub use queue::{Queue, QueueFields};
+use queue_index::QueueIndex;
 pub use route::{RouteBuffer, RouteCache};
 use table::Table;
 pub use unreadable::ApplyError;
@@ -114,13 +119,14 @@ pub struct Topology {
     /// Whether any vhost has ever been traced.
     traces: bool,
     vhosts: Map<Arc<str>, Arc<Vhost>>,
+    id_ranges: PackedSet<id_ranges::IdRange>,
     users: Map<Arc<str>, Arc<User>>,
     /// The permissions by user, and then by vhost.
     grants: Map<Arc<str>, Map<Arc<str>, Arc<Grants>>>,
     indexes: Indexes,
 }
 
-/// A row that has no effect, because its vhost or an end of its binding does not exist.
+/// A row that has no effect, because its vhost or the destination of its binding does not exist.
 #[derive(Clone)]
 struct Dangling {
     store: RowStore,
@@ -133,19 +139,21 @@ struct Dangling {
 }
 
 /// Indexes that span all vhosts.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 struct Indexes {
-    queues: PackedSet<ById>,
-    queues_by_shard: PackedSet<ByShard>,
+    queues_by_shard: PairSet,
     queue_counts: OrdMap<ShardId, u32>,
-    /// The queues that are deleted when an incarnation of the node ends.
-    queues_by_node: PackedSet<(NodeId, QueueId)>,
-    /// Recently decoded rows of queues, by their bytes. Most queues have one of a few rows.
-    queue_rows: OrdMap<Box<[u8]>, Arc<QueueRow>>,
-    owned: PackedSet<(SessionId, QueueId)>,
+    /// By node, the queues that are deleted when an incarnation of the node ends.
+    queues_by_node: PairSet,
+    recent_rows: shared_rows::RecentRows,
+    /// The exclusive queues by session.
+    owned: PairSet,
     streams: OrdSet<QueueId>,
     tombstones: OrdMap<QueueId, Tombstone>,
     dangling: OrdMap<RowKey, Dangling>,
+    /// The vhosts and names of exchanges that have bindings but do not exist. Those bindings are
+    /// not in `dangling`, because one exchange can have millions.
+    missing_sources: OrdSet<(Arc<str>, Name)>,
     unreadable: unreadable::UnreadableRows,
     incarnations: OrdMap<NodeId, (Version, IncarnationRow)>,
     /// Global parameters.
@@ -167,8 +175,7 @@ pub struct Vhost {
     /// The topology's serial at the last change of anything in the vhost.
     serial: u64,
     exchanges: Map<Name, Arc<Exchange>>,
-    /// The queues, ordered by the hashes of their names.
-    queues: PackedSet<Hashed<Queue>>,
+    queues: QueueIndex,
     bindings: BindingIndex,
     /// Auto-delete exchanges that have lost their last binding.
     unbound: OrdSet<Name>,
@@ -179,7 +186,7 @@ pub struct Vhost {
     /// The limits, and the version of their row.
     limits: Option<(Version, VhostLimits)>,
     /// Queues whose own arguments make them refuse publishes.
-    refusing: PackedSet<(ShardId, QueueId)>,
+    refusing: PairSet,
     /// Whether a publish must check its queues ([`Vhost::may_refuse`]).
     may_refuse: bool,
     /// Whether its messages are copied to `amq.rabbitmq.trace`.
@@ -202,18 +209,6 @@ pub struct Exchange {
     own: Option<OwnQueue>,
     /// The alternate exchange that a policy sets.
     by_policy: Option<Box<[u8]>>,
-}
-
-/// A queue's definition. Its messages and consumers are in its shard.
-#[derive(Debug)]
-pub struct Queue {
-    pub vhost: Arc<str>,
-    pub name: Name,
-    pub store: RowStore,
-    pub version: Version,
-    pub row: Arc<QueueRow>,
-    /// The cached result of matching the policies. See [`Vhost::intake`].
-    known: AtomicU64,
 }
 
 #[derive(PartialEq, Eq, Debug)]
@@ -281,24 +276,8 @@ impl Topology {
             vhosts: Map::with_hasher(seed),
             users: Map::with_hasher(seed),
             grants: Map::with_hasher(seed),
-            indexes: Indexes {
-                queues: PackedSet::default(),
-                queues_by_shard: PackedSet::default(),
-                queue_counts: OrdMap::new(),
-                queues_by_node: PackedSet::default(),
-                queue_rows: OrdMap::new(),
-                owned: PackedSet::default(),
-                streams: OrdSet::new(),
-                tombstones: OrdMap::new(),
-                dangling: OrdMap::new(),
-                unreadable: Default::default(),
-                incarnations: OrdMap::new(),
-                parameters: OrdMap::new(),
-                mutes: OrdMap::new(),
-                usage: Usage::default(),
-                web_sessions: OrdMap::new(),
-                link_states: OrdMap::new(),
-            },
+            id_ranges: PackedSet::default(),
+            indexes: Indexes::default(),
         }
     }
 
@@ -533,30 +512,13 @@ impl Topology {
         self.indexes.usage.channels_of(session)
     }
 
-    #[inline]
-    #[must_use]
-    pub fn queue(&self, id: QueueId) -> Option<&Arc<Queue>> {
-        self.indexes.queues.get(&id).map(|it| &it.1)
-    }
-
-    /// The queues of all vhosts whose ids are `first` or greater, ascending.
-    pub fn queues_from(&self, first: QueueId) -> impl Iterator<Item = &Arc<Queue>> {
-        self.indexes.queues.iter_from(&first).map(|it| &it.1)
-    }
-
     /// The queues of a shard whose ids are `first` or greater, ascending.
-    pub fn queues_of_shard(
-        &self,
-        shard: ShardId,
-        first: QueueId,
-    ) -> impl Iterator<Item = &Arc<Queue>> {
-        let index = &self.indexes.queues_by_shard;
-        let start = Destination {
-            shard,
-            queue: first,
-        };
-        let queues = index.iter_from(&start).map(|it| &it.0);
-        queues.take_while(move |it| it.row.shard == shard)
+    pub fn queues_of_shard(&self, shard: ShardId, first: QueueId) -> impl Iterator<Item = &Queue> {
+        let ids = self
+            .indexes
+            .queues_by_shard
+            .members(shard.0.into(), first.0);
+        ids.filter_map(|id| self.queue(QueueId(id)))
     }
 
     /// The number of queues in each shard that has any.
@@ -566,19 +528,13 @@ impl Topology {
     }
 
     /// The queues that are deleted when an incarnation of the node ends, ascending by id.
-    pub fn queues_tied_to(&self, node: NodeId) -> impl Iterator<Item = &Arc<Queue>> {
-        let ids = self.indexes.queues_by_node.iter_from(&(node, QueueId(0)));
-        let ids = ids.take_while(move |it| it.0 == node);
-        ids.filter_map(|it| self.queue(it.1))
-    }
-
-    /// The queues of all vhosts, in no particular order.
-    pub fn queues(&self) -> impl Iterator<Item = &Arc<Queue>> {
-        self.indexes.queues.iter().map(|it| &it.1)
+    pub fn queues_tied_to(&self, node: NodeId) -> impl Iterator<Item = &Queue> {
+        let ids = self.indexes.queues_by_node.members(node.0, 0);
+        ids.filter_map(|id| self.queue(QueueId(id)))
     }
 
     /// The exclusive queues of a connection, in order of creation.
-    pub fn queues_owned_by(&self, session: SessionId) -> impl Iterator<Item = &Arc<Queue>> {
+    pub fn queues_owned_by(&self, session: SessionId) -> impl Iterator<Item = &Queue> {
         self.queues_owned_from(session, QueueId(0))
     }
 
@@ -587,18 +543,23 @@ impl Topology {
         &self,
         session: SessionId,
         first: QueueId,
-    ) -> impl Iterator<Item = &Arc<Queue>> {
-        let owned = self.indexes.owned.iter_from(&(session, first));
-        let owned = owned.take_while(move |it| it.0 == session);
-        owned.filter_map(|(_, id)| self.queue(*id))
+    ) -> impl Iterator<Item = &Queue> {
+        let ids = self.indexes.owned.members(session.0, first.0);
+        ids.filter_map(|id| self.queue(QueueId(id)))
     }
 
     /// Sessions of a node that have exclusive queues.
     pub fn owners(&self, node: NodeId) -> impl Iterator<Item = SessionId> {
         let (first, last) = SessionId::all_of(node);
-        let next = |from| self.indexes.owned.iter_from(&from).next().map(|it| it.0);
-        let after = move |session: &SessionId| next((*session, QueueId(u64::MAX)));
-        std::iter::successors(next((first, QueueId(0))), after).take_while(move |it| *it <= last)
+        let next = |from| {
+            self.indexes
+                .owned
+                .iter_from(from)
+                .next()
+                .map(|it| SessionId(it.0))
+        };
+        let after = move |session: &SessionId| next((session.0, u64::MAX));
+        std::iter::successors(next((first.0, 0)), after).take_while(move |it| *it <= last)
     }
 
     /// Deleted queues whose shards have not yet confirmed that they dropped them.
@@ -614,10 +575,36 @@ impl Topology {
 
     /// Rows that have no effect, because an end of the binding or the vhost does not exist, or
     /// because no version can read them. They can be deleted on condition that they are unchanged.
-    pub fn dangling(&self) -> impl Iterator<Item = (RowStore, &RowKey, Version)> {
-        let rows = self.indexes.dangling.iter();
-        rows.map(|(row, it)| (it.store, row, it.version))
-            .chain(self.indexes.unreadable.iter())
+    pub fn dangling(&self) -> impl Iterator<Item = (RowStore, RowKey, Version)> {
+        let stores = [RowStore::Replicated, RowStore::Local].into_iter();
+        stores.flat_map(|store| self.dangling_in(store))
+    }
+
+    /// The rows of [`Self::dangling`] that are in this store.
+    pub fn dangling_in(
+        &self,
+        store: RowStore,
+    ) -> impl Iterator<Item = (RowStore, RowKey, Version)> {
+        let indexes = &self.indexes;
+        let listed = indexes
+            .dangling
+            .iter()
+            .map(|(row, it)| (it.store, row, it.version));
+        let listed = listed
+            .chain(indexes.unreadable.iter())
+            .filter(move |it| it.0 == store);
+        let sourceless = indexes
+            .missing_sources
+            .iter()
+            .filter_map(move |(vhost, source)| {
+                Some(self.vhost(vhost)?.bindings.of_source(vhost, source, store))
+            });
+        let sourceless = sourceless
+            .flatten()
+            .map(|it| (it.store, it.row_key(), it.version));
+        listed
+            .map(|(store, row, version)| (store, row.clone(), version))
+            .chain(sourceless.filter(|it| !indexes.dangling.contains_key(&it.1)))
     }
 
     /// The tombstone that replaces a dangling queue row when it is deleted. It is needed because
@@ -668,69 +655,6 @@ impl Exchange {
     #[must_use]
     pub fn is_default(&self) -> bool {
         self.name.is_empty()
-    }
-}
-
-impl Queue {
-    /// The queue's id, which is never reused. It is the version of the row that created the queue.
-    #[inline]
-    #[must_use]
-    pub fn id(&self) -> QueueId {
-        self.row.id(self.store, self.version)
-    }
-
-    /// Whether the queue outlives its clients and its node, and so belongs in exports and backups.
-    #[must_use]
-    pub fn is_kept(&self) -> bool {
-        let stays = self.row.durable && !self.row.is_exclusive();
-        self.store == RowStore::Replicated && stays && !self.is_own()
-    }
-
-    /// For an exchange's internal queue, its kind and the name of the exchange. The queue is
-    /// created and deleted together with the exchange.
-    #[must_use]
-    pub fn exchange(&self) -> Option<(OwnQueue, &[u8])> {
-        let is_own = self.row.durable && !self.row.is_exclusive();
-        OwnQueue::exchange_of(&self.name, &self.row.arguments).filter(|_| is_own)
-    }
-
-    /// Whether this is an internal queue, which the broker created.
-    #[inline]
-    #[must_use]
-    pub fn is_own(&self) -> bool {
-        self.exchange().is_some() || self.is_holding() || self.mqtt_store().is_some()
-    }
-
-    /// Whether this is the internal queue that stores messages until their `hold-until` time.
-    #[inline]
-    #[must_use]
-    pub fn is_holding(&self) -> bool {
-        let is_own = self.row.durable && !self.row.is_exclusive();
-        *self.name == *HOLDING_QUEUE && is_own
-    }
-
-    #[must_use]
-    pub fn row_key(&self) -> RowKey {
-        let (vhost, name) = (&*self.vhost, &*self.name);
-        QueueKey { vhost, name }.encode()
-    }
-
-    /// The tombstone that replaces the queue's row when it is deleted.
-    #[must_use]
-    pub fn tombstone(&self) -> Tombstone {
-        Tombstone {
-            queue: self.id(),
-            shard: self.row.shard,
-        }
-    }
-
-    #[inline]
-    #[must_use]
-    pub fn destination(&self) -> Destination {
-        Destination {
-            shard: self.row.shard,
-            queue: self.id(),
-        }
     }
 }
 

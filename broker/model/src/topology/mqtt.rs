@@ -1,13 +1,10 @@
 //! Finds the queues that MQTT uses, and gives them the options that it needs.
 
-use std::sync::Arc;
-
 use warren_protocol::mqtt::QoS;
 
 use super::{Binding, Queue, Topology, Vhost};
 use crate::definitions::mqtt::{self, MQTT_SINCE, MqttLimits, StoreName, StoreOptions};
-use crate::definitions::{DestinationKind, QueueOptions};
-use crate::names::Name;
+use crate::definitions::{BindingFields, DestinationKind, QueueOptions};
 
 impl Topology {
     pub fn set_mqtt_limits(&mut self, limits: MqttLimits) {
@@ -55,28 +52,32 @@ impl Topology {
 
 impl Vhost {
     #[must_use]
-    pub fn mqtt_store(&self, name: StoreName) -> Option<&Arc<Queue>> {
+    pub fn mqtt_store(&self, name: StoreName) -> Option<&Queue> {
         self.queue(&name.queue())
     }
 
-    pub(super) fn mqtt_stores(&self) -> impl Iterator<Item = &Arc<Queue>> {
+    pub(super) fn mqtt_stores(&self) -> impl Iterator<Item = &Queue> {
         // One transaction creates all stores, so most vhosts need only one lookup.
         StoreName::all().map_while(|it| self.mqtt_store(it))
     }
 
     /// The queue of the session that has a queue with this name on RabbitMQ.
     #[inline(never)]
-    pub(super) fn addressed_session(&self, name: &[u8]) -> Option<&Arc<Queue>> {
+    pub(super) fn addressed_session(&self, name: &[u8]) -> Option<&Queue> {
         let (client_id, qos) = mqtt::addressed_client(name)?;
         // A publisher that does not know the QoS may use both names, and expects one delivery.
         let has_qos =
-            |it: &&Arc<Binding>| mqtt::subscribed_qos(&it.arguments).min(QoS::AtLeastOnce) == qos;
+            |it: &Binding| mqtt::subscribed_qos(&it.arguments).min(QoS::AtLeastOnce) == qos;
         if let Some(queue) = self.queue(&mqtt::session_queue(client_id)) {
-            let mut bindings = self.bindings.unordered(DestinationKind::Queue, &queue.name);
+            let mut bindings = self.bindings_of_destination(DestinationKind::Queue, &queue.name);
             return bindings.find(has_qos).map(|_| queue);
         }
         // The queue of the client's previous connection may still exist.
-        let bindings = self.bindings.of_clean_sessions(client_id).filter(has_qos);
+        let start = [mqtt::SESSION_PREFIX, client_id, b"-"].concat();
+        let generated = self
+            .bindings
+            .of_queues_like(&start, mqtt::GENERATED_BYTES - 1);
+        let bindings = generated.decoded(&self.name).filter(has_qos);
         // The queue of another client's persistent session can have a name of the same form.
         let queues = bindings.filter_map(|it| Some((it.version, self.queue(&it.destination)?)));
         let clean = queues.filter(|it| it.1.row.is_exclusive() && it.1.is_declared_by_mqtt());
@@ -89,21 +90,18 @@ impl Binding {
     /// in place of that dot, so only this key matches the messages of other protocols.
     #[must_use]
     pub fn flat_key(&self) -> Option<Vec<u8>> {
-        let (queue, key) = (&self.destination, &self.routing_key);
+        self.borrowed().fields.flat_key()
+    }
+}
+
+impl BindingFields<'_> {
+    /// See [`Binding::flat_key`].
+    pub(super) fn flat_key(&self) -> Option<Vec<u8>> {
+        let (queue, key) = (self.destination, self.routing_key);
         let is_of_mqtt = self.destination_kind == DestinationKind::Queue
             && (mqtt::is_session_name(queue) || queue.starts_with(mqtt::SHARED_PREFIX));
         let flattened = key.iter().map(|it| if *it == b'/' { b'.' } else { *it });
         (is_of_mqtt && key.contains(&b'/')).then(|| flattened.collect())
-    }
-
-    /// A copy with [`Self::flat_key`] as its key.
-    pub(super) fn flattened(&self) -> Option<Self> {
-        Some(Self {
-            routing_key: Name::new(&self.flat_key()?),
-            shared: Arc::clone(&self.shared),
-            version: self.version,
-            destination: self.destination.clone(),
-        })
     }
 }
 

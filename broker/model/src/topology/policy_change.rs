@@ -78,7 +78,7 @@ impl Relation {
 /// The effect of the change on one queue.
 #[derive(Clone, Debug)]
 pub struct QueueImpact {
-    pub queue: Arc<Queue>,
+    pub queue: Queue,
     pub relation: Relation,
     /// The policy of the changed kind that applies before and after the change.
     pub policies: [Option<Arc<Policy>>; 2],
@@ -90,7 +90,7 @@ pub struct QueueImpact {
     pub abandoned: Option<u64>,
     /// The queues with a length limit that receive the removed messages, until
     /// [`PolicyChange::fill_targets`] has added their losses to `displaced`.
-    limited_targets: Vec<Arc<Queue>>,
+    limited_targets: Vec<Queue>,
     /// The messages that are lost because of the dead letters, or `None` if that is unknown.
     pub displaced: Option<u64>,
     /// `removed` assumes that all messages have the average size, or `abandoned` that none of the
@@ -207,7 +207,7 @@ impl PolicyChange {
     #[must_use]
     pub fn impact(
         &self,
-        queue: &Arc<Queue>,
+        queue: &Queue,
         backlog: impl FnOnce() -> Option<Backlog>,
     ) -> Option<QueueImpact> {
         let matches = self.after.matches(queue);
@@ -225,7 +225,7 @@ impl PolicyChange {
         };
         let backlog = backlog();
         let mut impact = QueueImpact {
-            queue: Arc::clone(queue),
+            queue: queue.clone(),
             relation,
             policies,
             ready: backlog.map(|it| it.ready),
@@ -298,7 +298,7 @@ impl PolicyChange {
             }
             return;
         };
-        let is_self = |it: &&Arc<Queue>| it.id() == impact.queue.id();
+        let is_self = |it: &&Queue| it.id() == impact.queue.id();
         // A message that was published to the default exchange has the queue's name as its key.
         let returns = target.exchange.is_empty() && target.routing_key.is_none();
         if returns || (!targets.is_partial && targets.queues.iter().all(is_self)) {
@@ -316,7 +316,7 @@ impl PolicyChange {
         if !targets.is_certain || targets.is_partial {
             impact.displaced = None;
         }
-        let source = Arc::clone(&impact.queue);
+        let source = impact.queue.clone();
         let others = || targets.queues.iter().filter(|it| it.id() != source.id());
         let expiring = others().find(|it| {
             let has_ttl = self.after.topology.options(it).message_ttl.is_some();
@@ -329,7 +329,7 @@ impl PolicyChange {
         for limited in others().filter(|it| self.after.drops_head(it)) {
             let queue = limited.name.to_text();
             impact.warnings.push(Warning::TargetIsLimited { queue });
-            impact.limited_targets.push(Arc::clone(limited));
+            impact.limited_targets.push(Queue::clone(limited));
         }
     }
 

@@ -6,13 +6,12 @@
 //! - In steady state nothing is allocated, unless the message passes through more than
 //!   `WALKED_INLINE` exchanges or goes to at least `MERGED_MIN` queues.
 
-use std::sync::Arc;
-
 use smallvec::SmallVec;
 use warren_protocol::table::{Array, FieldValue, Table as RawTable, Value};
 use warren_protocol::{Properties, ReplyCode};
 
-use super::table::{Table, Target};
+use super::table::Table;
+use super::target::{Target, TargetRef};
 use super::{Destination, Exchange, Queue, Vhost};
 use crate::definitions::{Deduplication, HOLDING_QUEUE, OwnQueue};
 use crate::exception::{Exception, resource};
@@ -246,7 +245,7 @@ impl Vhost {
                 kept += 1;
             }
             let matched = self.targets(exchange, message, |target| match target {
-                Target::Queue(destination) => destinations.push(*destination),
+                Target::Queue(destination) => destinations.push(destination),
                 Target::Exchange(name) => {
                     if let Some(next) = self.exchange(name) {
                         walk_next(next, &mut walked);
@@ -295,7 +294,7 @@ impl Vhost {
     }
 
     /// The internal queues, which RabbitMQ's lists and totals do not include.
-    pub fn own_queues(&self) -> impl Iterator<Item = &Arc<Queue>> {
+    pub fn own_queues(&self) -> impl Iterator<Item = &Queue> {
         let of_exchanges = self.exchanges().filter_map(|it| self.own_queue(it));
         of_exchanges
             .chain(self.queue(HOLDING_QUEUE))
@@ -304,7 +303,7 @@ impl Vhost {
 
     /// The exchange's internal queue, if it has one.
     #[must_use]
-    pub fn own_queue(&self, exchange: &Exchange) -> Option<&Arc<Queue>> {
+    pub fn own_queue(&self, exchange: &Exchange) -> Option<&Queue> {
         self.queue(&exchange.own?.name(&exchange.name))
     }
 
@@ -322,27 +321,27 @@ impl Vhost {
 
     /// Calls `show` for each matching binding of one exchange. A target may repeat. Returns whether
     /// any binding matched.
-    fn targets<'a>(
-        &'a self,
-        exchange: &'a Exchange,
+    fn targets(
+        &self,
+        exchange: &Exchange,
         message: &Routed<'_>,
-        mut show: impl FnMut(&'a Target),
+        mut show: impl FnMut(TargetRef<'_>),
     ) -> bool {
         let mut matched = false;
-        let mut show = |target| {
+        let mut show = |target: TargetRef<'_>| {
             matched = true;
             show(target);
         };
         match &exchange.table {
             Table::Direct(table) => message.for_each_key(|key| table.for_each(key, &mut show)),
-            Table::Fanout(links) => links.for_each(show),
+            Table::Fanout(targets) => targets.for_each(show),
             Table::Topic(trie) => {
                 message.for_each_key(|key| trie.for_each(key, message.is_from_mqtt, &mut show));
             }
             Table::Headers(table) => table.for_each(message.headers, show),
             Table::One(chooser) => {
                 let chosen = chooser.choose(message.routing_key, message.properties, message.draw);
-                chosen.into_iter().for_each(show);
+                chosen.map(Target::borrowed).into_iter().for_each(show);
             }
         }
         matched

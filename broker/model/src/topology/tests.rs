@@ -10,10 +10,12 @@ use warren_protocol::{Properties, ShortString};
 
 use super::*;
 use crate::definitions::{
-    BindingKey, DestinationKind, ExchangeKey, ExchangeKind, Owner, QueueKey, QueueKind, VhostKey,
+    BindingKey, DestinationKind, ExchangeKey, ExchangeKind, Owner, QueueKey, QueueKind, QueueRow,
+    VhostKey,
 };
 use crate::exception::Exception;
 
+mod churn;
 mod lookups;
 mod model;
 mod options;

@@ -85,6 +85,10 @@ impl UnreadableRows {
         applied.map_err(|error| ApplyError::new(change, error))
     }
 
+    pub(super) fn contains(&self, store: RowStore, row: &RowKey) -> bool {
+        !self.0.is_empty() && self.0.contains_key(&(store, row.clone()))
+    }
+
     pub(super) fn iter(&self) -> impl Iterator<Item = (RowStore, &RowKey, Version)> {
         self.0
             .iter()

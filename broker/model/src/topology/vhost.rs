@@ -1,11 +1,11 @@
 //! Looks up the exchanges, queues and bindings of a vhost.
 
-use std::hash::BuildHasher;
 use std::sync::Arc;
 
 use warren_cluster_core::rows::{RowKey, Version};
 
-use super::{Binding, Exchange, LinkParameters, Policies, Queue, Vhost, entries};
+use super::binding::Decoder;
+use super::{Binding, Exchange, LinkParameters, Policies, Queue, Vhost};
 use crate::definitions::{BindingFields, DestinationKind, RowStore, VhostLimits, VhostRow};
 use crate::exception::Exception;
 
@@ -44,9 +44,8 @@ impl Vhost {
 
     #[must_use]
     #[inline]
-    pub fn queue(&self, name: &[u8]) -> Option<&Arc<Queue>> {
-        let hash = self.seed.hash_one(name);
-        entries::find(&self.queues, hash, |it| *it.name == *name)
+    pub fn queue(&self, name: &[u8]) -> Option<&Queue> {
+        self.queues.named(name)
     }
 
     /// Like [`Self::exchange`], with RabbitMQ's error text.
@@ -64,7 +63,7 @@ impl Vhost {
     /// # Errors
     /// 404 NOT_FOUND.
     #[inline]
-    pub fn require_queue(&self, name: &[u8]) -> Result<&Arc<Queue>, Exception> {
+    pub fn require_queue(&self, name: &[u8]) -> Result<&Queue, Exception> {
         self.queue(name)
             .ok_or_else(|| Exception::no_such("queue", name, &self.name))
     }
@@ -74,9 +73,9 @@ impl Vhost {
         self.exchanges.values()
     }
 
-    /// All queues, in no particular order.
-    pub fn queues(&self) -> impl ExactSizeIterator<Item = &Arc<Queue>> {
-        self.queues.iter().map(|it| &it.1)
+    /// All queues, ascending by id.
+    pub fn queues(&self) -> impl ExactSizeIterator<Item = &Queue> {
+        self.queues.iter()
     }
 
     /// Whether copies of its messages go to `amq.rabbitmq.trace`.
@@ -114,10 +113,10 @@ impl Vhost {
         &self.link_parameters
     }
 
-    /// Every binding that has a row, with the sources in no particular order. The default exchange
-    /// has none: every queue is bound to it by its name.
-    pub fn bindings(&self) -> impl Iterator<Item = &Arc<Binding>> {
-        self.bindings.iter()
+    /// Every binding that has a row, ordered by destination. The default exchange has none,
+    /// because every queue is bound to it by its name.
+    pub fn bindings(&self) -> impl Iterator<Item = Binding> {
+        self.bindings.all().decoded(&self.name)
     }
 
     /// The auto-delete exchanges that have lost their last binding and are about to be deleted.
@@ -132,8 +131,21 @@ impl Vhost {
     }
 
     /// The bindings that lead from an exchange, whether or not it exists.
-    pub fn bindings_of_source(&self, source: &[u8]) -> impl Iterator<Item = &Arc<Binding>> {
-        self.bindings.of_source(source)
+    pub fn bindings_of_source(&self, source: &[u8]) -> impl Iterator<Item = Binding> {
+        let stores = [RowStore::Replicated, RowStore::Local].into_iter();
+        stores.flat_map(move |store| self.bindings.of_source(&self.name, source, store))
+    }
+
+    /// Whether any binding leads from this exchange.
+    #[must_use]
+    pub fn is_source(&self, exchange: &[u8]) -> bool {
+        self.bindings.counts_of_source(exchange).next().is_some()
+    }
+
+    /// The number of [`Self::bindings_of_source`], which this does not decode.
+    #[must_use]
+    pub fn count_bindings_of_source(&self, source: &[u8]) -> usize {
+        self.bindings.counts_of_source(source).sum::<u64>() as usize
     }
 
     /// The bindings that lead to a queue or an exchange, whether or not it exists.
@@ -141,8 +153,8 @@ impl Vhost {
         &self,
         kind: DestinationKind,
         name: &[u8],
-    ) -> impl Iterator<Item = &Arc<Binding>> {
-        self.bindings.of_destination(kind, name)
+    ) -> impl Iterator<Item = Binding> {
+        self.bindings.of_destination(kind, name).decoded(&self.name)
     }
 
     /// Whether exports and backups include the binding, because both its ends survive a node's
@@ -167,9 +179,9 @@ impl Vhost {
 
     /// The binding that this key names.
     #[must_use]
-    pub fn binding(&self, key: &RowKey) -> Option<&Arc<Binding>> {
+    pub fn binding(&self, key: &RowKey) -> Option<Binding> {
         let (vhost, fields) = BindingFields::decode(&key.key).ok()?;
-        let found = self.bindings.get(&fields);
-        found.filter(|_| vhost == &*self.name)
+        let found = self.bindings.get(fields).filter(|_| vhost == &*self.name)?;
+        Some(Decoder::new(&self.name).decode(found))
     }
 }

@@ -420,9 +420,9 @@ async fn queue_index_follows_declarations_and_deletions() {
         let vhost = vhost();
         let index = node.broker.queue_indexes().of(&vhost);
         let known = index.queues().iter();
-        let known = known.map(|it| (index.name(it), it.id, it.shard, Arc::as_ptr(&it.queue)));
+        let known = known.map(|it| (index.name(it), it.id, it.shard, it.queue.version()));
         let all = vhost.queues();
-        let all = all.map(|it| (&*it.name, it.id(), it.row.shard, Arc::as_ptr(it)));
+        let all = all.map(|it| (&*it.name, it.id(), it.row.shard, it.version()));
         let mut all = Vec::from_iter(all);
         all.sort_unstable();
         assert_eq!(Vec::from_iter(known), all);

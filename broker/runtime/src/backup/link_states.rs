@@ -4,7 +4,6 @@
 //! Definitions files cannot express either, so a backup has them in a file of its own.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use warren_broker_core::definitions::links::{Component, Shovel, ShovelSource};
 use warren_broker_core::definitions::{LinkKey, LinkState, ParameterRow};
@@ -95,7 +94,7 @@ async fn has_source_messages(broker: &Broker, shovel: &ParameterRow) -> Result<b
 }
 
 /// The existing queues of this cluster that a shovel's parameter names as its source.
-pub(super) fn local_sources(topology: &Topology, shovel: &ParameterRow) -> Vec<Arc<Queue>> {
+pub(super) fn local_sources(topology: &Topology, shovel: &ParameterRow) -> Vec<Queue> {
     let Ok(shovel) = Shovel::parse(shovel) else {
         return Vec::new();
     };

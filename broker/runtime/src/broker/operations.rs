@@ -339,7 +339,7 @@ impl Broker {
 
     /// Queries the leaders for the counts of these queues. `None` if a leader does not respond in
     /// time.
-    pub async fn count(&self, queues: &[Arc<Queue>], within: Duration) -> Vec<Option<Reply>> {
+    pub async fn count(&self, queues: &[Queue], within: Duration) -> Vec<Option<Reply>> {
         let (mut work, requester) = (Work::default(), SessionId::of_node(self.home().node));
         let mut asked = Vec::with_capacity(queues.len());
         for queue in queues {

@@ -38,7 +38,7 @@ impl Devices {
         let mut of_queues = counts.into_iter().zip(subscriptions);
         let mut clients = Vec::new();
         for ((found, queue), will) in page.iter().zip(queues).zip(wills) {
-            let mut client = self.outline(found, queue.as_deref());
+            let mut client = self.outline(found, queue.as_ref());
             let (counts, subscriptions) = queue.and_then(|_| of_queues.next()).unwrap_or_default();
             (client.subscriptions, client.subscription_count) = subscriptions;
             match counts {
@@ -64,7 +64,7 @@ impl Devices {
         clients
     }
 
-    fn queue_of(&self, found: &Found) -> Option<Arc<Queue>> {
+    fn queue_of(&self, found: &Found) -> Option<Queue> {
         match &found.stored {
             Some(session) if session.queue.is_some() || found.is_connected() => {
                 inspect::queue_of(&self.broker.topology(), session).cloned()
@@ -116,7 +116,7 @@ impl Devices {
     /// The first subscriptions of each queue, and their number. A queue can have thousands.
     async fn subscriptions(
         &self,
-        queues: Vec<Arc<Queue>>,
+        queues: Vec<Queue>,
         listed_max: usize,
     ) -> Vec<(Vec<proto::MqttSubscription>, u32)> {
         let broker = Arc::clone(&self.broker);

@@ -125,7 +125,7 @@ impl Devices {
 
     /// A vhost has no stores until its first MQTT client connects.
     fn store(&self, name: StoreName) -> Option<&Queue> {
-        self.vhost.mqtt_store(name).map(|it| &**it)
+        self.vhost.mqtt_store(name)
     }
 
     async fn search_permit(&self) -> Result<OwnedSemaphorePermit, Status> {

@@ -179,14 +179,14 @@ impl Devices {
         if criteria.connected == Some(true) {
             return Ok(page);
         }
-        let (topology, vhost) = (Arc::clone(&self.topology), Arc::clone(&self.vhost));
+        let vhost = Arc::clone(&self.vhost);
         let (owned, last) = (criteria.clone(), page.next.clone());
         let ids = scan(Arc::clone(permit), move || {
             known.sort_unstable();
             let is_known = |queue: &Queue| known.binary_search(&queue.id()).is_ok();
             // One more shows whether a further page exists.
             let range = owned.range(last.as_deref(), owned.limit + 1);
-            inspect::clients_with_queue(&topology, &vhost, range, is_known)
+            inspect::clients_with_queue(&vhost, range, is_known)
         });
         page.found.extend(ids.await?.into_iter().map(imported));
         page.cut(criteria.limit);

@@ -119,6 +119,12 @@ impl Entry for Page {
     }
 }
 
+impl AsRef<FullKey> for Page {
+    fn as_ref(&self) -> &FullKey {
+        &self.start
+    }
+}
+
 impl Page {
     /// Packs rows in key order into as many pages as they need.
     pub(super) fn pack(rows: &[StoredRow<'_>], emit: &mut impl FnMut(Self)) {

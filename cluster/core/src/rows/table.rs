@@ -75,7 +75,8 @@ impl RowTable {
     pub(crate) fn set(&mut self, row: &RowKey, value: Option<&[u8]>, version: Version) {
         let key = full_key(row);
         let new = value.map(|value| StoredRow::new(row, version, value));
-        let old_size = match self.pages.floor_mut(&key).map(|page| page.set(&key, new)) {
+        let page = self.pages.floor_mut(|start| *start <= key);
+        let old_size = match page.map(|page| page.set(&key, new)) {
             Some(Ok(old_size)) => old_size,
             _ => self.repack(&key, new),
         };

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hasher};
-use std::sync::Arc;
 
 use bytes::Bytes;
 use warren_broker_core::ids::{QueueId, SessionId};
@@ -238,7 +237,7 @@ impl Node {
             .collect()
     }
 
-    fn replicated(&self) -> impl Iterator<Item = &Arc<Queue>> {
+    fn replicated(&self) -> impl Iterator<Item = &Queue> {
         self.topology.queues().filter(|it| !it.id().is_local())
     }
 

@@ -169,7 +169,7 @@ impl Amqp10Session {
             Request::Unbind(bind, wanted) => {
                 let found =
                     arguments_of(vhost, &bind).find(|it| fingerprint(it).as_bytes() == wanted);
-                let Some(arguments) = found.cloned() else {
+                let Some(arguments) = found else {
                     return Ok(Progress::Done(Response::done()));
                 };
                 Operation::Unbind(Bind { arguments, ..bind })
@@ -194,7 +194,7 @@ impl Amqp10Session {
         let need = Need::Resource(Access::Read, Resource::Exchange(&bind.source));
         Stop::wait_unless(self.client.may_start_request(&[need], cx))?;
         Ok(match self.client.check(need, cx) {
-            Ok(()) => Response::bindings(bind, arguments_of(vhost, bind)),
+            Ok(()) => Response::bindings(bind, Vec::from_iter(arguments_of(vhost, bind)).iter()),
             Err(error) => Response::error(403, &error.text),
         })
     }
@@ -335,8 +335,8 @@ impl Amqp10Session {
 }
 
 /// The arguments of each binding that has the source, destination and key of `bind`.
-fn arguments_of<'a>(vhost: &'a Vhost, bind: &'a Bind) -> impl Iterator<Item = &'a FieldTable> {
+fn arguments_of(vhost: &Vhost, bind: &Bind) -> impl Iterator<Item = FieldTable> {
     let all = vhost.bindings_of_destination(bind.destination_kind, &bind.destination);
     all.filter(|it| *it.source == *bind.source && *it.routing_key == *bind.routing_key)
-        .map(|it| &*it.arguments)
+        .map(|it| it.arguments.clone())
 }

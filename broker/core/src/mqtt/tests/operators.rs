@@ -215,7 +215,7 @@ fn search_by_topic_finds_clean_persistent_and_shared_subscribers_in_pages() {
     assert_eq!(rig.subscribers("#", page), ["a1", "b"]);
     let (topology, is_known) = (&rig.world.topology, |_: &_| false);
     let vhost = topology.vhost("/").unwrap();
-    let ids = inspect::clients_with_queue(topology, vhost, ALL, is_known);
+    let ids = inspect::clients_with_queue(vhost, ALL, is_known);
     assert_eq!(ids, ["a1", "b", "d"]);
     let queue = inspect::persistent_queue(vhost, b"b").unwrap();
     let listed = inspect::subscriptions(vhost, queue, &rig.options);

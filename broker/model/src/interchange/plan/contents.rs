@@ -268,7 +268,7 @@ impl VhostImport<'_> {
             };
         }
         left.retain(|group| {
-            let has_member = |it: &Vhost| it.bindings_of_source(group.as_bytes()).next().is_some();
+            let has_member = |it: &Vhost| it.is_source(group.as_bytes());
             !joined.contains(group) && !self.present.is_some_and(has_member)
         });
         left
@@ -388,7 +388,7 @@ impl VhostImport<'_> {
         };
         let bindings = vhost.bindings();
         bindings
-            .map(|binding| file_key(self.name, binding))
+            .map(|binding| file_key(self.name, &binding))
             .collect()
     }
 

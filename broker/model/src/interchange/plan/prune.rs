@@ -28,7 +28,7 @@ impl Planner<'_> {
         for binding in in_order(vhost, |it| !topology.is_elsewhere(it.store, it.version)) {
             delete_binding(&binding, unit);
         }
-        for queue in queues(vhost, |it| !topology.is_elsewhere(it.store, it.version)) {
+        for queue in queues(vhost, |it| !topology.is_elsewhere(it.store, it.version())) {
             delete_queue(&queue, unit);
         }
         for exchange in exchanges(vhost, |exchange| !exchange.is_predeclared()) {
@@ -95,7 +95,7 @@ impl VhostImport<'_> {
         for exchange in deleted_exchanges {
             self.delete_bindings_to(vhost, DestinationKind::Exchange, &exchange.name, unit);
             for binding in vhost.bindings_of_source(&exchange.name) {
-                delete_replicated(binding, unit);
+                delete_replicated(&binding, unit);
             }
             delete_exchange(vhost, &exchange, unit);
         }
@@ -118,19 +118,19 @@ impl VhostImport<'_> {
         unit: &mut UnitPlan,
     ) {
         for binding in vhost.bindings_of_destination(kind, name) {
-            delete_replicated(binding, unit);
+            delete_replicated(&binding, unit);
         }
     }
 }
 
-fn in_order(vhost: &Vhost, is_deleted: impl Fn(&Binding) -> bool) -> Vec<Arc<Binding>> {
+fn in_order(vhost: &Vhost, is_deleted: impl Fn(&Binding) -> bool) -> Vec<Binding> {
     let bindings = vhost.bindings().filter(|binding| is_deleted(binding));
-    let mut bindings: Vec<_> = bindings.cloned().collect();
+    let mut bindings: Vec<_> = bindings.collect();
     bindings.sort_by_cached_key(|binding| binding.row_key());
     bindings
 }
 
-fn queues(vhost: &Vhost, is_deleted: impl Fn(&Queue) -> bool) -> Vec<Arc<Queue>> {
+fn queues(vhost: &Vhost, is_deleted: impl Fn(&Queue) -> bool) -> Vec<Queue> {
     let queues = vhost.queues().filter(|queue| is_deleted(queue));
     let mut queues: Vec<_> = queues.cloned().collect();
     queues.sort_unstable_by(|a, b| a.name.cmp(&b.name));
@@ -179,7 +179,7 @@ fn delete_queue(queue: &Queue, unit: &mut UnitPlan) {
         cause,
     );
     let row = queue.row_key();
-    let unchanged = Precondition::Unchanged(row.clone(), queue.version);
+    let unchanged = Precondition::Unchanged(row.clone(), queue.version());
     let tombstone = queue.tombstone().put();
     delete(queue.store, row, unchanged, Some(tombstone), unit);
 }
@@ -200,7 +200,7 @@ fn delete_exchange(vhost: &Vhost, exchange: &Exchange, unit: &mut UnitPlan) {
     delete(exchange.store, row, unchanged, None, unit);
     if let Some(own) = vhost.own_queue(exchange) {
         let row = own.row_key();
-        let unchanged = Precondition::Unchanged(row.clone(), own.version);
+        let unchanged = Precondition::Unchanged(row.clone(), own.version());
         let tombstone = own.tombstone().put();
         delete(own.store, row, unchanged, Some(tombstone), unit);
     }

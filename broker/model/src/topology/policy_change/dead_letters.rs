@@ -1,7 +1,5 @@
 //! Predicts where dead letters go, without reading the messages.
 
-use std::sync::Arc;
-
 use super::Side;
 use crate::definitions::{DeadLetterTarget, DestinationKind, ExchangeKind, Overflow};
 use crate::topology::{Queue, RouteBuffer};
@@ -12,7 +10,7 @@ const FOLLOWED_MAX: usize = 16;
 #[derive(Default)]
 pub(super) struct Targets<'a> {
     /// The queues that dead letters can reach, each listed once.
-    pub(super) queues: Vec<&'a Arc<Queue>>,
+    pub(super) queues: Vec<&'a Queue>,
     /// Every dead letter reaches a queue, whatever its routing key and headers are.
     pub(super) is_certain: bool,
     /// Dead letters can reach further queues, which are not listed.
@@ -42,8 +40,8 @@ impl Side {
         let Some(next) = target.and_then(|it| self.targets(&it)) else {
             return Fate::Lost;
         };
-        let is_cycle = |it: &&Arc<Queue>| [queue.id(), source.id()].contains(&it.id());
-        let may_lose = |it: &&Arc<Queue>| is_cycle(it) || self.drops_head(it);
+        let is_cycle = |it: &&Queue| [queue.id(), source.id()].contains(&it.id());
+        let may_lose = |it: &&Queue| is_cycle(it) || self.drops_head(it);
         if next.is_partial {
             Fate::Unknown
         } else if next.queues.iter().all(is_cycle) {
@@ -91,7 +89,8 @@ impl Side {
                     _ => false,
                 };
                 if binding.destination_kind != DestinationKind::Queue {
-                    pending.push((binding.destination.as_bytes(), gets_all && matches_all));
+                    let next = self.vhost.exchange(&binding.destination);
+                    pending.extend(next.map(|it| (&*it.name, gets_all && matches_all)));
                 } else if let Some(queue) = self.vhost.queue(&binding.destination) {
                     targets.queues.push(queue);
                     targets.is_certain |= gets_all && matches_all;

@@ -1,7 +1,6 @@
 //! Explains the route of a message, binding by binding, without publishing it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
 
 use warren_protocol::Properties;
 
@@ -9,13 +8,13 @@ use super::Routed;
 use crate::definitions::DestinationKind;
 use crate::exception::Exception;
 use crate::names::Name;
-use crate::topology::table::{Table, Target};
+use crate::topology::table::Table;
 use crate::topology::{Binding, Exchange, Vhost};
 
 /// Why a message takes a hop.
 #[derive(Debug)]
 pub enum Via {
-    Binding(Arc<Binding>),
+    Binding(Binding),
     AlternateExchange,
     DefaultExchange,
     /// The exchange stores the message in its internal queue, and also routes it, maybe later.
@@ -86,25 +85,28 @@ impl Vhost {
             add(&queue.name, DestinationKind::Queue, Via::InternalQueue);
         }
         let mut reached = BTreeSet::new();
-        self.targets(exchange, message, |target| _ = reached.insert(target));
+        self.targets(exchange, message, |target| {
+            _ = reached.insert(target.owned());
+        });
         // A routing table yields only targets, so each binding to a reached target is tested in a
         // table of its own.
         let mut probe = exchange.clone();
-        for binding in self.bindings_of_source(&exchange.name) {
-            let (name, kind) = (&binding.destination, binding.destination_kind);
-            let target = match kind {
-                DestinationKind::Queue => {
-                    self.queue(name).map(|it| Target::Queue(it.destination()))
-                }
-                DestinationKind::Exchange => Some(Target::Exchange(name.clone())),
-            };
-            if let Some(target) = target.filter(|it| reached.contains(it)) {
-                probe.table = Table::new(&exchange.row, self.seed);
-                probe.table.insert(binding, target);
-                if self.targets(&probe, message, |_| {}) {
-                    add(name, kind, Via::Binding(Arc::clone(binding)));
-                }
-            }
+        let matching = self.bindings_of_source(&exchange.name).filter(|binding| {
+            let binding = binding.borrowed();
+            let target = self.target(&binding.fields);
+            target
+                .filter(|it| reached.contains(&it.owned()))
+                .is_some_and(|target| {
+                    probe.table = Table::new(&exchange.row, self.seed);
+                    probe.table.insert(binding, target);
+                    self.targets(&probe, message, |_| {})
+                })
+        });
+        let mut matching = Vec::from_iter(matching);
+        matching.sort_unstable_by_key(|it| (it.store, it.version));
+        for binding in matching {
+            let (name, kind) = (binding.destination.clone(), binding.destination_kind);
+            add(&name, kind, Via::Binding(binding));
         }
         let alternate = exchange.alternate().and_then(|name| self.exchange(name));
         if let Some(next) = alternate.filter(|_| reached.is_empty()) {

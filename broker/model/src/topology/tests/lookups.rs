@@ -13,7 +13,7 @@ fn bound(source: &str, destination: &str, key: &str) -> Bound {
     }
 }
 
-fn keys<'a>(bindings: impl Iterator<Item = &'a Arc<Binding>>) -> Vec<String> {
+fn keys(bindings: impl Iterator<Item = Binding>) -> Vec<String> {
     let mut keys: Vec<_> = bindings
         .map(|binding| binding.routing_key.to_text())
         .collect();
@@ -130,7 +130,7 @@ fn dangling_rows_are_listed_until_their_ends_exist() {
     world.exchange(RowStore::Replicated, "x", None);
     let (store, row, version) = world.topology.dangling().next().expect("the binding");
     assert_eq!((store, version), (RowStore::Local, Version(1)));
-    assert_eq!(*row, bound("x", "q", "k").key().encode());
+    assert_eq!(row, bound("x", "q", "k").key().encode());
     world.bind(RowStore::Local, &bound("x", "q", "k"), false);
     assert_eq!(dangling(&world), 0);
 
@@ -194,10 +194,10 @@ fn queues_are_found_by_id_and_owner() {
         Some(again.encode()),
     );
     let queue = world.topology.queue(id).expect("it kept its id");
-    assert_ne!(queue.version, durable);
+    assert_ne!(queue.version(), durable);
     let vhost = world.topology.vhost("/").expect("it is there");
     let by_name = vhost.queue(b"durable").expect("it is there");
-    assert!(Arc::ptr_eq(by_name, queue));
+    assert!(std::ptr::eq(by_name, queue));
     world.queue(RowStore::Replicated, "durable", false);
     assert!(world.topology.queue(id).is_none());
     assert_eq!(world.topology.queues().count(), 2);
@@ -311,10 +311,27 @@ fn similar_bindings_and_exclusive_queues_share_their_memory() {
     let queues = Vec::from_iter(world.topology.queues());
     assert!(Arc::ptr_eq(&queues[0].row, &queues[1].row));
     let bindings = Vec::from_iter(world.topology.vhost("/").expect("it exists").bindings());
-    assert!(Arc::ptr_eq(&bindings[0].shared, &bindings[1].shared));
-    assert_eq!(
-        bindings[0].routing_key.as_ptr(),
-        bindings[1].routing_key.as_ptr()
-    );
+    assert!(std::ptr::eq(&*bindings[0], &*bindings[1]));
     assert!(world.topology.owners(NodeId(0)).eq([SessionId(5)]));
+}
+
+/// After a forced recovery, a checkpoint can give the ids of a discarded history to other queues.
+#[test]
+fn queues_that_swap_their_ids_keep_their_bindings() {
+    let mut world = World::new();
+    let [a, b] = ["a", "b"].map(|name| {
+        world.bind(RowStore::Replicated, &bound("amq.direct", name, name), true);
+        world.queue(RowStore::Replicated, name, true)
+    });
+    let changes = [(b"a", b), (b"b", a)].map(|(name, version)| Change {
+        row: QueueKey { vhost: "/", name }.encode(),
+        value: Some(queue_row(None).encode()),
+        version,
+    });
+    assert_eq!(world.topology.apply(RowStore::Replicated, &changes), Ok(()));
+    for name in ["a", "b"] {
+        let routed = world.route("amq.direct", name, &FieldTable::new());
+        assert_eq!(routed, Ok(vec![name.to_owned()]));
+    }
+    assert_eq!(world.topology.dangling().count(), 0);
 }

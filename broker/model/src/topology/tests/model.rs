@@ -133,7 +133,7 @@ fn apply(step: &Step, world: &mut World, model: &mut Model) {
 }
 
 /// Topic matching as the specification defines it, one word at a time.
-fn topic_matches(pattern: &[&str], key: &[&str]) -> bool {
+pub(super) fn topic_matches(pattern: &[&str], key: &[&str]) -> bool {
     match (pattern, key) {
         ([], []) => true,
         (["#", pattern @ ..], key) => {
@@ -145,7 +145,7 @@ fn topic_matches(pattern: &[&str], key: &[&str]) -> bool {
     }
 }
 
-fn words(key: &str) -> Vec<&str> {
+pub(super) fn words(key: &str) -> Vec<&str> {
     if key.is_empty() {
         return Vec::new();
     }

@@ -76,7 +76,7 @@ fn convert(broker: &Broker, message: &proto::Message) -> Result<Retained, String
 }
 
 /// A vhost has no stores until its first MQTT client connects.
-async fn store(broker: &Arc<Broker>, vhost: &str) -> Result<Arc<Queue>, Status> {
+async fn store(broker: &Arc<Broker>, vhost: &str) -> Result<Queue, Status> {
     let find = || {
         let topology = broker.topology();
         topology
@@ -96,7 +96,7 @@ async fn store(broker: &Arc<Broker>, vhost: &str) -> Result<Arc<Queue>, Status> 
     find().ok_or_else(|| Status::not_found(format!("no vhost '{vhost}'")))
 }
 
-async fn write(broker: &Broker, store: Arc<Queue>, messages: &[Retained]) -> Result<(), Status> {
+async fn write(broker: &Broker, store: Queue, messages: &[Retained]) -> Result<(), Status> {
     let destination = store.destination();
     let targets = Targets::from([(0, Target::of_store(store, SOURCE))]);
     let found = targets::await_queues(broker, &targets).await?;

@@ -22,7 +22,7 @@ const REQUESTS_MAX: usize = 64;
 
 /// A stream as it was just before the cut.
 pub(super) struct Described {
-    pub(super) stream: Arc<Queue>,
+    pub(super) stream: Queue,
     pub(super) messages: u64,
     pub(super) offsets: Vec<SavedOffset>,
 }

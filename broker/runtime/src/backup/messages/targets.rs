@@ -1,7 +1,6 @@
 //! Finds the queues that a restore writes to, and queries their shards about them.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use sha2::{Digest as _, Sha256};
@@ -27,7 +26,7 @@ const CREATION_PERIOD: Duration = Duration::from_millis(20);
 /// The state of one selected queue.
 pub(super) struct Target {
     /// `None` only in a dry run, where the queue may not exist yet.
-    pub(super) queue: Option<Arc<Queue>>,
+    pub(super) queue: Option<Queue>,
     /// Identifies the backup and the saved queue in the shard's log.
     pub(super) source: u64,
     /// The id of the latest message that the queue has or is about to get.
@@ -45,7 +44,7 @@ pub(super) struct Target {
 pub(super) type Targets = BTreeMap<usize, Target>;
 
 /// An existing target: its index in the catalog, its queue and its source.
-type Asked<'a> = (usize, &'a Arc<Queue>, u64);
+type Asked<'a> = (usize, &'a Queue, u64);
 
 impl Target {
     /// Finds the queue `name` for the messages of `saved`. The error says why it cannot take them.
@@ -96,7 +95,7 @@ impl Target {
     }
 
     /// An MQTT store, which has neither a length limit nor an expiry.
-    pub(super) fn of_store(store: Arc<Queue>, source: u64) -> Self {
+    pub(super) fn of_store(store: Queue, source: u64) -> Self {
         Self {
             queue: Some(store),
             source,
@@ -193,7 +192,7 @@ pub(super) async fn contents(
 
 /// During a rolling upgrade, leaders report only the ready and unacknowledged messages.
 async fn count(broker: &Broker, asked: &[Asked<'_>]) -> Option<Vec<QueueContents>> {
-    let queues = Vec::from_iter(asked.iter().map(|it| Arc::clone(it.1)));
+    let queues = Vec::from_iter(asked.iter().map(|it| it.1.clone()));
     let contents = |reply| QueueContents {
         messages: match reply {
             Reply::Counts { ready, unacked, .. } => ready + unacked,

@@ -387,7 +387,7 @@ pub(super) fn is_loss(queue: &Queue, mut reasons: impl Iterator<Item = Discard>)
         && !(is_mqtt_session(queue) && reasons.all(|it| it == Discard::Expired))
 }
 
-fn user_queue(topology: &Topology, id: QueueId) -> Option<&Arc<Queue>> {
+fn user_queue(topology: &Topology, id: QueueId) -> Option<&Queue> {
     topology.queue(id).filter(|it| is_user_queue(it))
 }
 

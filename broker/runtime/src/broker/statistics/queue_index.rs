@@ -1,17 +1,13 @@
 //! A sorted index of a vhost's queues, which stores the fields for filtering and sorting
 //! contiguously.
 //!
-//! In the topology, each queue and each name is a separate allocation, so a scan costs two CPU
-//! cache misses per queue.
-//!
 //! Invariants:
 //! - An index reflects exactly one state of its vhost.
-//! - An update visits only the changed queues, unless a list is still reading the previous index.
+//! - An update copies only the changed queues, unless a list is still reading the previous index.
 //! - The index is updated even without requests, so the first page does not have to sort all names.
 //!   A very large vhost has an index only while its queues are being listed.
 
 use std::collections::{BTreeMap, HashSet};
-use std::hint::black_box;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -22,8 +18,6 @@ use warren_cluster_core::ids::ShardId;
 
 use crate::lock::lock;
 
-/// The number of queues that are prefetched into the CPU cache together.
-const VISITS_AT_ONCE: usize = 32;
 /// Up to this many names are sorted by direct comparison.
 const FEW: usize = 16;
 /// How long an index may lag per queue, and at most. An update moves all its rows, but lagging
@@ -37,7 +31,7 @@ const UNUSED_MAX: Duration = Duration::from_secs(120);
 /// A queue, with the fields that can be read without following its pointer.
 #[derive(Clone)]
 pub struct Indexed {
-    pub queue: Arc<Queue>,
+    pub queue: Queue,
     /// The offset of its name in the index's names. Each name is preceded by a length byte.
     name: usize,
     pub id: QueueId,
@@ -92,20 +86,17 @@ impl QueueIndex {
             return;
         }
         let (queues, names) = (&mut self.queues, &mut self.names);
-        queues.retain(|it| !deleted.contains(&Arc::as_ptr(&it.queue)));
+        queues.retain(|it| !deleted.contains(&it.id));
         let known = queues.len();
         queues.shrink_to(2 * (known + new.len()));
         queues.reserve_exact(new.len());
-        for some in new.chunks(VISITS_AT_ONCE) {
-            prefetch(some);
-            queues.extend(some.iter().map(|queue| Indexed {
-                queue: Arc::clone(queue),
-                name: append(names, &queue.name),
-                id: queue.id(),
-                shard: queue.row.shard,
-                part: 0,
-            }));
-        }
+        queues.extend(new.iter().map(|&queue| Indexed {
+            queue: queue.clone(),
+            name: append(names, &queue.name),
+            id: queue.id(),
+            shard: queue.row.shard,
+            part: 0,
+        }));
         sort(&mut queues[known..], names, 0);
         if known > 0 && !new.is_empty() {
             // A stable sort merges the two sorted runs.
@@ -126,34 +117,24 @@ fn is_due(indexed: usize, age: Duration, present: usize) -> bool {
     age >= lag.min(LAG_MAX) || indexed.abs_diff(present) > indexed / 8
 }
 
-/// The addresses of the deleted queues, and the new queues. A changed queue is in both. Two states
-/// of a vhost have their queues in the same order, so only the differing ones are visited.
+/// The ids of the deleted queues, and the new queues. A changed queue is in both. Two states
+/// of a vhost both list their queues by id, so one pass compares them.
 fn differences<'a>(
     before: Option<&Vhost>,
     now: &'a Vhost,
-) -> (HashSet<*const Queue, FixedState>, Vec<&'a Arc<Queue>>) {
+) -> (HashSet<QueueId, FixedState>, Vec<&'a Queue>) {
     let (mut deleted, mut new) = (HashSet::default(), Vec::new());
     let mut rest = now.queues().peekable();
     for old in before.into_iter().flat_map(Vhost::queues) {
-        let is_it = |it: &&Arc<Queue>| Arc::ptr_eq(it, old);
-        if !rest.peek().is_some_and(is_it) && now.queue(&old.name).as_ref().is_some_and(is_it) {
-            new.extend(std::iter::from_fn(|| rest.next_if(|it| !is_it(it))));
-        }
+        new.extend(std::iter::from_fn(|| rest.next_if(|it| it.id() < old.id())));
+        let is_it =
+            |it: &&Queue| (it.id(), it.version(), &it.name) == (old.id(), old.version(), &old.name);
         if rest.next_if(is_it).is_none() {
-            deleted.insert(Arc::as_ptr(old));
+            deleted.insert(old.id());
         }
     }
     new.extend(rest);
     (deleted, new)
-}
-
-/// Plain reads wait for memory in parallel, while updates of reference counts would wait in
-/// sequence.
-fn prefetch(queues: &[&Arc<Queue>]) {
-    for queue in queues {
-        let first = queue.name.first().copied();
-        black_box((Arc::strong_count(queue), queue.id(), queue.row.shard, first));
-    }
 }
 
 /// Returns the name's offset. The length of every AMQP name fits into one byte.
