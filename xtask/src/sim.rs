@@ -93,6 +93,8 @@ pub(crate) const BREAKS: &[(&str, Mode)] = &[
     ("amqp10_drain_answered_early", Mode::Amqp10),
     ("amqp10_drain_not_resent", Mode::Amqp10),
     ("amqp10_recalled_credit_kept", Mode::Amqp10),
+    ("publish_overtakes_create", Mode::Mqtt),
+    ("mqtt_queue_of_other_layout", Mode::Mqtt),
     ("mqtt_two_owners", Mode::Mqtt),
     ("mqtt_takeover_drops_will", Mode::Mqtt),
     ("mqtt_lost_node_keeps_will", Mode::Mqtt),

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use warren_broker_core::definitions::mqtt::{StoreName, session_queue};
+use warren_broker_core::definitions::mqtt::session_queue;
 use warren_broker_core::ids::MessageId;
 use warren_broker_core::interchange::SessionExpiries;
 use warren_broker_core::shard::effect::Reply;
@@ -35,8 +35,7 @@ pub fn read<'a>(broker: &'a Broker, vhost: Option<&'a str>) -> BoxFuture<'a, Ses
         let mut expiries = SessionExpiries::new();
         let mut silent_shards = BTreeSet::new();
         for vhost in &vhosts {
-            let names = StoreName::all().filter(|it| *it != StoreName::Retained);
-            let mut stores = Vec::from_iter(names.filter_map(|it| vhost.mqtt_store(it).cloned()));
+            let mut stores = Vec::from_iter(vhost.session_stores().cloned());
             stores.retain(|it| !silent_shards.contains(&it.row.shard));
             let results = join_all(stores.iter().map(|it| read_store(broker, vhost, it))).await;
             for (store, result) in stores.iter().zip(results) {

@@ -89,6 +89,8 @@ pub struct Batch {
     commands: u32,
     /// How many of the commands came from [`Self::push_deferrable`].
     deferrable: u32,
+    /// One of the commands came from [`Self::push_prerequisite`].
+    has_prerequisite: bool,
     /// The batch must not be merged with others.
     alone: bool,
     uses_reserve: bool,
@@ -112,6 +114,7 @@ impl Batch {
             shared: None,
             commands: 0,
             deferrable: 0,
+            has_prerequisite: false,
             alone: false,
             uses_reserve: false,
             per_round: 0,
@@ -140,6 +143,16 @@ impl Batch {
     pub fn push_deferrable(&mut self, write: impl FnOnce(&mut BytesMut)) {
         self.push(write);
         self.deferrable += 1;
+    }
+
+    /// Like [`Self::push_deferrable`], for a command that must precede the next batch of any node.
+    pub fn push_prerequisite(&mut self, write: impl FnOnce(&mut BytesMut)) {
+        self.push_deferrable(write);
+        self.has_prerequisite = true;
+    }
+
+    pub(crate) fn has_prerequisite(&self) -> bool {
+        self.has_prerequisite
     }
 
     /// Whether all commands came from [`Self::push_deferrable`].

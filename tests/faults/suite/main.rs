@@ -192,6 +192,7 @@ const GATE: &[(&str, Test)] = tests![
     released::data_of_a58e50cd_opens,
     released::data_of_45fa73ee_opens,
     released::data_of_f0d1319d_opens,
+    released::sessions_are_restored_between_a_vhost_of_f0d1319d_and_a_new_one,
     released::rolling_upgrade_from_f0d1319d,
     restart::restart_keeps_only_durable_objects,
     operating::operators_publish_get_and_move_messages,

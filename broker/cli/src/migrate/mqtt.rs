@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use serde_json::Value;
-use warren_broker_model::definitions::mqtt::StoreName;
+use warren_broker_model::definitions::mqtt::{StoreLayout, StoreName};
 
 use super::check::Finding;
 use super::queues::{self, Key, Queue, Queues};
@@ -208,7 +208,12 @@ pub(super) fn losses_of_going_back(from: &Queues) -> Vec<String> {
 /// The vhost and the client of each will. The client is empty if it has certainly disconnected.
 async fn owners_of_wills(source: &Source, vhost: &str) -> Result<Vec<Key>> {
     let mut owners = Vec::new();
-    for store in StoreName::all().filter(|it| *it != StoreName::Retained) {
+    let further_store = store_path(vhost, StoreName::Sessions(StoreLayout::Narrow as u8));
+    let layout = match source.find(&further_store).await? {
+        Some(_) => StoreLayout::Wide,
+        None => StoreLayout::Narrow,
+    };
+    for store in layout.session_stores() {
         let (mut pages, mut previous) = (Pages::new(source, vhost, store), Value::Null);
         while let Some(items) = pages.next().await? {
             for item in items {

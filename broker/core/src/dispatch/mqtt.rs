@@ -61,10 +61,9 @@ impl SessionStore {
     /// Returns `None` until the vhost's stores are declared. `nonce` is a random number.
     #[must_use]
     pub fn find(vhost: &Vhost, client_id: &[u8], session: SessionId, nonce: u64) -> Option<Self> {
-        let find = |name| Some(vhost.mqtt_store(name)?.destination());
         Some(Self {
-            sessions: find(StoreName::of_client(client_id))?,
-            retained: find(StoreName::Retained)?,
+            sessions: vhost.session_store(client_id)?.destination(),
+            retained: vhost.mqtt_store(StoreName::Retained)?.destination(),
             owner: Owner { session, nonce },
             client_hash: client_hash(client_id),
         })

@@ -11,7 +11,7 @@ use warren_cluster_core::ids::ShardId;
 use warren_cluster_core::machine::CheckPage;
 use warren_cluster_core::rows::{Change, Transaction, Version};
 
-use crate::definitions::{QueueRow, RowStore, Tombstone, kind};
+use crate::definitions::{QueueRow, RowStore, Tombstone, kind, mqtt};
 use crate::ids::QueueId;
 use crate::shard::input::{Input, QueueConfig};
 use crate::topology::{Queue, Topology};
@@ -51,6 +51,7 @@ pub fn reconcile(
                             options: Bytes::new(),
                             version: Version(0),
                             cluster_version: topology.cluster_version(),
+                            awaits_adoption: false,
                         },
                     },
                 };
@@ -77,6 +78,7 @@ pub(super) fn config(topology: &Topology, queue: &Queue) -> QueueConfig {
         options: topology.options(queue).encode(),
         version: topology.version(RowStore::Replicated),
         cluster_version: topology.cluster_version(),
+        awaits_adoption: mqtt::client_of(&queue.name).is_some() && queue.is_kept(),
     }
 }
 

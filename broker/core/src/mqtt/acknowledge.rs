@@ -201,7 +201,8 @@ impl MqttSession {
         self.schedule_interrupted_check(now);
     }
 
-    /// Sends the new steps to the store as one command, and returns its token.
+    /// Sends the new steps to the store as one command. Returns its token, unless the store may
+    /// defer the commit.
     #[inline]
     pub(super) fn submit_steps(&mut self, cx: &mut StepContext<'_, '_>) -> Option<Token> {
         if self.steps.unsent.is_empty() {
@@ -212,6 +213,9 @@ impl MqttSession {
         let steps = std::mem::take(&mut self.steps.unsent);
         let token = self.client.endpoint.token(CHANNEL);
         self.store().update(steps.clone(), token, cx.work);
+        if steps.iter().all(PacketStep::is_deferrable) {
+            return None;
+        }
         self.steps.sent.push_back((token, steps));
         Some(token)
     }

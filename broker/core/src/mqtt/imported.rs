@@ -18,7 +18,7 @@ use super::subscriptions::Subscription;
 use super::{CHANNEL, MqttSession};
 use crate::auth::access::{Access, Resource};
 use crate::client::{Need, Started};
-use crate::definitions::mqtt::{StoreName, session_queue};
+use crate::definitions::mqtt::session_queue;
 use crate::definitions::{DestinationKind, QueueKind};
 use crate::endpoint::context::StepContext;
 use crate::operations::Operation;
@@ -35,7 +35,7 @@ impl MqttSession {
             let queue = vhost.queue(&permission_name(id, qos));
             queue.filter(|it| it.is_kept() && it.row.kind != QueueKind::Stream)
         });
-        let store = vhost.mqtt_store(StoreName::of_client(id.as_bytes()));
+        let store = vhost.session_store(id.as_bytes());
         let misplaced = first.filter(|it| store.is_some_and(|of| of.row.shard != it.row.shard));
         let Some(old) = second.or(misplaced) else {
             return Ok(false);

@@ -339,7 +339,7 @@ impl MqttSession {
             }
             MqttReply::Retained { messages, next } => {
                 self.handle_retained_page(token, messages, next);
-                Ok(())
+                self.handle_reconcile_response(token, Ok(None), cx)
             }
             MqttReply::Ended(EndReason::TakenOver) => {
                 let id = &self.terms.client_id;

@@ -183,8 +183,11 @@ impl MqttSession {
                 if state.guard.is_some() && state.retries == 0 {
                     self.steps.push(PacketStep::Rebinding(false));
                 }
+                self.respond(state.changes, state.response, cx)?;
+                // The steps for the first page of retained messages join the same request.
+                self.write_retained(cx);
                 self.submit_steps(cx);
-                return self.respond(state.changes, state.response, cx);
+                return Ok(());
             };
             state.stage = stage;
             for operation in self.begin_stage(&mut state, cx)? {
@@ -245,6 +248,8 @@ impl MqttSession {
                     && let Some(token) = self.request_live_from(cx)
                 {
                     state.awaited.insert(token, None);
+                    let page = self.request_first_page(cx);
+                    state.awaited.extend(page.map(|token| (token, None)));
                 }
                 Vec::new()
             }

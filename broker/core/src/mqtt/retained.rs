@@ -76,6 +76,16 @@ impl MqttSession {
         Some(token)
     }
 
+    /// Reads a page in the same round trip as [`Self::request_live_from`]. SUBACK must wait for it,
+    /// because the page could otherwise have a value that was published after SUBACK.
+    pub(super) fn request_first_page(&mut self, cx: &mut StepContext<'_, '_>) -> Option<Token> {
+        let mut reader = self
+            .retained
+            .take_if(|it| it.page.is_none() && it.awaited.is_none())?;
+        self.request_page(&mut reader, cx);
+        self.retained.insert(reader).awaited
+    }
+
     pub(super) fn record_live_from(&mut self, id: u64) {
         if let Some(reader) = &mut self.retained {
             reader.live_from = Some(id);

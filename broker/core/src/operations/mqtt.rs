@@ -17,7 +17,11 @@ impl Step<'_, '_> {
         }
         let (vhost, chooser) = (self.vhost()?, self.context.shards.chooser(0));
         let mut all = Transaction::default();
-        for store in StoreName::all().filter(|it| vhost.mqtt_store(*it).is_none()) {
+        let layout = self
+            .context
+            .topology
+            .choose_mqtt_layout(vhost.name(), &chooser);
+        for store in layout.stores().filter(|it| vhost.mqtt_store(*it).is_none()) {
             let shard = chooser.of_store(vhost.name(), store);
             let one = changes::create_own_queue(vhost.name(), &store.queue(), shard);
             all.preconditions.extend(one.preconditions);

@@ -9,7 +9,7 @@ use warren_protocol::ReplyCode;
 use super::removal::Removal;
 use super::{Next, Stage, Step, mqtt, streams};
 use crate::auth::access::{self, Access, Resource};
-use crate::definitions::mqtt::{MARKER, client_of_clean_queue};
+use crate::definitions::mqtt::{MARKER, client_of, client_of_clean_queue};
 use crate::definitions::shard_choice::is_client_local;
 use crate::definitions::{
     DeclareQueue, OPTIONS_SINCE, Owner, QueueKind, QueueRow, RowStore, arguments, changes,
@@ -173,8 +173,14 @@ impl Step<'_, '_> {
         let is_local = is_local.unwrap_or_else(|| self.context.shards.is_local_by_default());
         let turn = self.context.shards.next_turn(self.context.random);
         let mut chooser = self.context.shards.chooser(turn);
-        let required = chooser.required(vhost.name(), &wanted.name);
-        required.unwrap_or_else(|| chooser.choose(vhost.name(), &wanted.arguments, is_local))
+        let Some(client_id) = client_of(&wanted.name) else {
+            return chooser.choose(vhost.name(), &wanted.arguments, is_local);
+        };
+        let layout = self
+            .context
+            .topology
+            .choose_mqtt_layout(vhost.name(), &chooser);
+        chooser.of_session(vhost.name(), layout, client_id)
     }
 
     fn create_queue(

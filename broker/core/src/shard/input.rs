@@ -37,6 +37,8 @@ pub struct QueueConfig {
     /// restoring older options.
     pub version: Version,
     pub cluster_version: u32,
+    /// An MQTT session will probably adopt the queue, in the entry that also creates it.
+    pub awaits_adoption: bool,
 }
 
 /// The messages and bytes that a leader may send to a consumer before it needs more credit.

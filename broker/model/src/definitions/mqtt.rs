@@ -1,7 +1,7 @@
 //! The names and the placement of the queues that MQTT uses (decision 0122).
 //!
-//! Invariant: the hash, the names and the number of stores never change, because stored sessions
-//! and backups depend on them.
+//! Invariant: the hash, the names and the number of a vhost's stores never change, because stored
+//! sessions and backups depend on them.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -18,6 +18,8 @@ pub const MQTT_SINCE: u32 = 4;
 pub const WILL_CONTROL_SINCE: u32 = 5;
 /// The cluster version from which stores list and evict sessions, and all nodes enforce bans.
 pub const DEVICES_SINCE: u32 = 5;
+/// The cluster version from which all nodes know [`StoreLayout::Wide`].
+pub const WIDE_LAYOUT_SINCE: u32 = 5;
 
 /// The longest client id that fits into the name of its session's queue.
 pub const CLIENT_ID_BYTES_MAX: usize = NAME_BYTES_MAX - SESSION_PREFIX.len() - SESSION_SUFFIX.len();
@@ -36,8 +38,41 @@ const SESSION_SUFFIX: &[u8] = b"qos1";
 pub(crate) const GENERATED_BYTES: usize = 23;
 const SESSIONS_PREFIX: &[u8] = b"amq.mqtt.sessions.";
 const RETAINED: &[u8] = b"amq.mqtt.retained";
-/// The last character of the name of each of a vhost's session stores.
-const PARTITIONS: &[u8; 16] = b"0123456789abcdef";
+/// The name of a session store ends with its number, in these digits and without a leading zero.
+const DIGITS: &[u8; 16] = b"0123456789abcdef";
+
+/// The number of a vhost's session stores (decision 0173).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum StoreLayout {
+    /// The layout of a vhost that had stores or session queues before [`WIDE_LAYOUT_SINCE`].
+    Narrow = 16,
+    /// One store per shard of a cluster with the default settings.
+    Wide = 64,
+}
+
+impl StoreLayout {
+    pub const ALL: [Self; 2] = [Self::Narrow, Self::Wide];
+
+    pub fn session_stores(self) -> impl Iterator<Item = StoreName> {
+        (0..self as u8).map(StoreName::Sessions)
+    }
+
+    /// The stores of the wide layout begin with those of the narrow one.
+    pub fn stores(self) -> impl Iterator<Item = StoreName> {
+        std::iter::once(StoreName::Retained).chain(self.session_stores())
+    }
+
+    #[must_use]
+    pub fn store_of(self, client_id: &[u8]) -> StoreName {
+        self.store_of_hash(client_hash(client_id))
+    }
+
+    /// The store of the client with this [`client_hash`].
+    #[must_use]
+    pub fn store_of_hash(self, hash: u64) -> StoreName {
+        StoreName::Sessions((hash % self as u64) as u8)
+    }
+}
 
 /// One of the internal queues that hold a vhost's MQTT state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -48,31 +83,30 @@ pub enum StoreName {
 }
 
 impl StoreName {
-    pub fn all() -> impl Iterator<Item = Self> {
-        let sessions = (0..PARTITIONS.len() as u8).map(Self::Sessions);
-        sessions.chain([Self::Retained])
-    }
-
-    #[must_use]
-    pub fn of_client(client_id: &[u8]) -> Self {
-        Self::Sessions((client_hash(client_id) % PARTITIONS.len() as u64) as u8)
-    }
-
     /// The inverse of [`Self::queue`].
     #[must_use]
     pub fn parse(queue: &[u8]) -> Option<Self> {
-        let Some([digit]) = queue.strip_prefix(SESSIONS_PREFIX) else {
-            return (queue == RETAINED).then_some(Self::Retained);
+        let value = |digit| DIGITS.iter().position(|it| it == digit);
+        let number = match queue.strip_prefix(SESSIONS_PREFIX) {
+            Some([low]) => value(low)?,
+            Some([high @ b'1'..=b'9', low]) => value(high)? * DIGITS.len() + value(low)?,
+            _ => return (queue == RETAINED).then_some(Self::Retained),
         };
-        let partition = PARTITIONS.iter().position(|it| it == digit)?;
-        Some(Self::Sessions(partition as u8))
+        (number < StoreLayout::Wide as usize).then_some(Self::Sessions(number as u8))
     }
 
     /// The name of the store's queue.
     #[must_use]
     pub fn queue(self) -> Vec<u8> {
         match self {
-            Self::Sessions(at) => [SESSIONS_PREFIX, &[PARTITIONS[usize::from(at)]]].concat(),
+            Self::Sessions(at) => {
+                let digits = [at >> 4, at & 0xf].map(|it| DIGITS[usize::from(it)]);
+                [
+                    SESSIONS_PREFIX,
+                    digits.strip_prefix(b"0").unwrap_or(&digits),
+                ]
+                .concat()
+            }
             Self::Retained => RETAINED.to_vec(),
         }
     }
@@ -120,10 +154,10 @@ pub enum StoreOptions {
 
 impl StoreOptions {
     #[must_use]
-    pub fn new(name: StoreName, limits: &MqttLimits) -> Self {
+    pub fn new(name: StoreName, layout: StoreLayout, limits: &MqttLimits) -> Self {
         match name {
             StoreName::Sessions(_) => Self::Sessions {
-                limit: limits.sessions.div_ceil(PARTITIONS.len() as u64),
+                limit: limits.sessions.div_ceil(layout as u64),
             },
             StoreName::Retained => Self::Retained {
                 messages: limits.retained_messages,
@@ -256,10 +290,14 @@ mod tests {
 
     #[test]
     fn names_round_trip_and_fit_into_a_queue_name() {
-        for name in StoreName::all() {
+        for name in StoreLayout::Wide.stores() {
             assert_eq!(StoreName::parse(&name.queue()), Some(name));
         }
-        assert_eq!(StoreName::parse(b"amq.mqtt.sessions.10"), None);
+        assert_eq!(StoreName::Sessions(15).queue(), b"amq.mqtt.sessions.f");
+        for number in ["", "40", "0f", "A", "+1", "100"] {
+            let name = format!("amq.mqtt.sessions.{number}");
+            assert_eq!(StoreName::parse(name.as_bytes()), None);
+        }
         let id = [b'x'; CLIENT_ID_BYTES_MAX];
         assert_eq!(session_queue(&id).len(), NAME_BYTES_MAX);
         assert_eq!(client_of(&session_queue(&id)), Some(&id[..]));
@@ -271,5 +309,7 @@ mod tests {
     #[test]
     fn client_hash_is_that_of_stored_sessions() {
         assert_eq!(client_hash(b"sensor-1"), 0x52c3_40b2_e2d1_72ae);
+        let stores = StoreLayout::ALL.map(|it| it.store_of(b"sensor-1"));
+        assert_eq!(stores, [0xe, 0x2e].map(StoreName::Sessions));
     }
 }

@@ -8,11 +8,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use warren_cluster_core::broken;
 use warren_cluster_core::ids::{NodeId, ShardId};
 use warren_cluster_core::rows::Version;
 use warren_protocol::{FieldTable, FieldValue};
 
-use super::mqtt::{self, StoreName};
+use super::mqtt::{StoreLayout, StoreName};
 use crate::splitmix::mix;
 
 /// Queues with the same value of this argument share a shard.
@@ -127,10 +128,13 @@ impl ShardChooser {
         ShardId(1 + (store.position(vhost) % u64::from(self.count)) as u32)
     }
 
-    /// The shard that a queue must have because its name is that of an MQTT session.
+    /// The shard that the queue of this MQTT client's session must have.
     #[must_use]
-    pub fn required(&self, vhost: &str, queue: &[u8]) -> Option<ShardId> {
-        Some(self.of_store(vhost, StoreName::of_client(mqtt::client_of(queue)?)))
+    pub fn of_session(&self, vhost: &str, layout: StoreLayout, client_id: &[u8]) -> ShardId {
+        if broken!("mqtt_queue_of_other_layout") {
+            return self.of_store(vhost, StoreLayout::Narrow.store_of(client_id));
+        }
+        self.of_store(vhost, layout.store_of(client_id))
     }
 
     /// The shard of the next leader. Each node starts with itself, so that nodes that declare at
@@ -341,6 +345,18 @@ mod tests {
         assert_eq!(degraded.choose("/", &FieldTable::new(), true), left[0].0);
         let mut stalled = ShardChooser::new(4, [], NodeId(1), 6, Version(0));
         assert_eq!(stalled.next_in_turn(), ShardId(3));
+    }
+
+    #[test]
+    fn mqtt_sessions_of_one_vhost_spread_over_ten_nodes() {
+        let chooser = chooser(10, 1, 0, 0);
+        for vhost in ["/", "fleet"] {
+            let ids = (0..20_000).map(|it| format!("meter-{it}"));
+            let shards = ids.map(|id| chooser.of_session(vhost, StoreLayout::Wide, id.as_bytes()));
+            // A node leads six or seven of the 64 shards.
+            let led = per_node(&Vec::from_iter(shards), 10, &[0]);
+            assert!(led.iter().all(|it| (1700..2300).contains(it)), "{led:?}");
+        }
     }
 
     #[test]

@@ -3,8 +3,14 @@
 use warren_protocol::mqtt::QoS;
 
 use super::{Binding, Queue, Topology, Vhost};
-use crate::definitions::mqtt::{self, MQTT_SINCE, MqttLimits, StoreName, StoreOptions};
+use crate::definitions::mqtt::{
+    self, MQTT_SINCE, MqttLimits, StoreLayout, StoreName, StoreOptions, WIDE_LAYOUT_SINCE,
+};
+use crate::definitions::shard_choice::ShardChooser;
 use crate::definitions::{BindingFields, DestinationKind, QueueOptions};
+
+/// The number of session queues from which a vhost without stores gets its layout.
+const SAMPLED_QUEUES: usize = 64;
 
 impl Topology {
     pub fn set_mqtt_limits(&mut self, limits: MqttLimits) {
@@ -16,13 +22,42 @@ impl Topology {
         name.starts_with(mqtt::SHARED_PREFIX) && self.cluster_version() >= MQTT_SINCE
     }
 
+    /// The layout that a vhost's stores have, or will have. Imported session queues precede their
+    /// stores and cannot move, so the layout must fit their shards.
+    #[must_use]
+    pub fn choose_mqtt_layout(&self, vhost: &str, chooser: &ShardChooser) -> StoreLayout {
+        let present = self.vhost(vhost);
+        if let Some(layout) = present.and_then(|it| it.mqtt_layout()) {
+            return layout;
+        }
+        // Before cluster version 4, such a queue got any shard, so the majority decides.
+        let queues = present.into_iter().flat_map(|it| it.queues.of_sessions());
+        let sample = Vec::from_iter(queues.take(SAMPLED_QUEUES));
+        let [narrow, wide] = StoreLayout::ALL.map(|layout| {
+            let shard_of = |id: &[u8]| chooser.of_session(vhost, layout, id);
+            let all = sample.iter();
+            all.filter(|it| mqtt::client_of(&it.name).map(shard_of) == Some(it.row.shard))
+                .count()
+        });
+        match self.cluster_version() >= WIDE_LAYOUT_SINCE && wide >= narrow {
+            true => StoreLayout::Wide,
+            false => StoreLayout::Narrow,
+        }
+    }
+
     /// Adjusts the options that follow from a queue's arguments and policies.
     pub(super) fn adjust_for_mqtt(&self, queue: &Queue, options: &mut QueueOptions) {
         if self.cluster_version() < MQTT_SINCE || options.stream.is_some() {
             return;
         }
-        let store = queue.mqtt_store();
-        options.mqtt_store = store.map(|it| StoreOptions::new(it, &self.mqtt_limits));
+        options.mqtt_store = queue.mqtt_store().map(|store| {
+            let layout = self.vhost(&queue.vhost).and_then(|it| it.mqtt_layout());
+            StoreOptions::new(
+                store,
+                layout.unwrap_or(StoreLayout::Narrow),
+                &self.mqtt_limits,
+            )
+        });
         let is_session = mqtt::client_of(&queue.name).is_some();
         if is_session && let Some(expires) = queue.row.arguments.get("x-expires") {
             // RabbitMQ stores the session expiry in this argument, and a later CONNECT replaces it.
@@ -58,7 +93,31 @@ impl Vhost {
 
     pub(super) fn mqtt_stores(&self) -> impl Iterator<Item = &Queue> {
         // One transaction creates all stores, so most vhosts need only one lookup.
-        StoreName::all().map_while(|it| self.mqtt_store(it))
+        StoreLayout::Wide
+            .stores()
+            .map_while(|it| self.mqtt_store(it))
+    }
+
+    /// `None` until the vhost has its stores.
+    #[must_use]
+    pub fn mqtt_layout(&self) -> Option<StoreLayout> {
+        let last_store = |layout: &StoreLayout| StoreName::Sessions(*layout as u8 - 1);
+        let mut layouts = StoreLayout::ALL.into_iter();
+        layouts.rfind(|it| self.mqtt_store(last_store(it)).is_some())
+    }
+
+    /// The store that has this client's session, if the client has one.
+    #[must_use]
+    pub fn session_store(&self, client_id: &[u8]) -> Option<&Queue> {
+        // If a narrow vhost has the store that the wide layout selects, both layouts agree.
+        let mut layouts = StoreLayout::ALL.into_iter().rev();
+        layouts.find_map(|it| self.mqtt_store(it.store_of(client_id)))
+    }
+
+    pub fn session_stores(&self) -> impl Iterator<Item = &Queue> {
+        StoreLayout::Wide
+            .session_stores()
+            .map_while(|it| self.mqtt_store(it))
     }
 
     /// The queue of the session that has a queue with this name on RabbitMQ.

@@ -5,6 +5,7 @@ use std::hash::BuildHasher;
 use warren_cluster_core::packed_set::{Entry, PackedSet};
 
 use super::{Queue, Seed};
+use crate::definitions::mqtt::client_of;
 use crate::ids::QueueId;
 use crate::names::Name;
 
@@ -13,6 +14,8 @@ pub(super) struct QueueIndex {
     seed: Seed,
     by_id: PackedSet<Queue>,
     by_name: PackedSet<NameHash>,
+    /// No queue of an MQTT session has a lower id, so most vhosts are never searched for them.
+    first_session: QueueId,
 }
 
 /// The hash of a queue's name, and its id. Without padding, they take 12 bytes.
@@ -57,6 +60,10 @@ impl Entry for Queue {
     }
 }
 
+fn is_of_session(queue: &Queue) -> bool {
+    client_of(&queue.name).is_some()
+}
+
 impl QueueIndex {
     /// An index of queues with distinct names and strictly ascending ids.
     pub(super) fn new(seed: Seed, queues: impl IntoIterator<Item = Queue>) -> Self {
@@ -67,8 +74,10 @@ impl QueueIndex {
                 .map(|it| NameHash::new(seed, &it.name, it.id())),
         );
         hashes.sort_unstable_by_key(NameHash::key);
+        let session = by_id.iter().find(|it| is_of_session(it));
         Self {
             seed,
+            first_session: session.map_or(QueueId(u64::MAX), Queue::id),
             by_id,
             by_name: PackedSet::from_sorted(hashes),
         }
@@ -104,8 +113,17 @@ impl QueueIndex {
         self.by_id.iter_from(&first)
     }
 
+    /// The queues that have the name of a persistent MQTT session's queue.
+    pub(super) fn of_sessions(&self) -> impl Iterator<Item = &Queue> {
+        self.iter_from(self.first_session)
+            .filter(|it| is_of_session(it))
+    }
+
     /// Adds or replaces a queue. No queue with another id may have its name.
     pub(super) fn insert(&mut self, queue: Queue) {
+        if is_of_session(&queue) {
+            self.first_session = self.first_session.min(queue.id());
+        }
         self.by_name
             .insert(NameHash::new(self.seed, &queue.name, queue.id()));
         self.by_id.insert(queue);

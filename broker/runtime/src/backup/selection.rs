@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use warren_broker_core::definitions::DestinationKind;
-use warren_broker_core::definitions::mqtt::{StoreName, client_of};
+use warren_broker_core::definitions::mqtt::{StoreLayout, StoreName, client_of};
 use warren_broker_core::interchange::{Contents, Definitions, NAME_BYTES_MAX};
 use warren_broker_core::topology::Topology;
 
@@ -44,7 +44,11 @@ impl Selection {
     /// The name that a queue is restored under, or `None` if it is not selected.
     pub(super) fn target<'a>(&'a self, vhost: &str, queue: &'a str) -> Option<&'a str> {
         let allows = |wanted: &Option<String>, name| wanted.as_deref().is_none_or(|it| it == name);
-        let has_session = |client| StoreName::of_client(client).queue() == queue.as_bytes();
+        // A backup can have either layout.
+        let has_session = |client| {
+            let stores = StoreLayout::ALL.map(|it| Some(it.store_of(client)));
+            stores.contains(&StoreName::parse(queue.as_bytes()))
+        };
         match allows(&self.vhost, vhost) {
             true if allows(&self.queue, queue) => Some(self.to.as_deref().unwrap_or(queue)),
             true if self.client().is_some_and(has_session) => Some(queue),

@@ -6,9 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use warren_broker_core::definitions::mqtt::{
-    DEVICES_SINCE, StoreName, addressed_client, is_session_name,
-};
+use warren_broker_core::definitions::mqtt::{DEVICES_SINCE, addressed_client, is_session_name};
 use warren_broker_core::interchange::{Contents, Definitions};
 use warren_broker_core::shard::mqtt::{LISTED_MAX, MqttReply, MqttRequest, Query, SessionSummary};
 use warren_broker_core::topology::Vhost;
@@ -89,7 +87,7 @@ async fn find(
         let mut stores = BTreeMap::<_, (_, BTreeMap<Bytes, Vec<&String>>)>::new();
         for name in names.by_ref().take(BATCH_NAMES) {
             if let Some((client, _)) = addressed_client(name.as_bytes())
-                && let Some(store) = vhost.mqtt_store(StoreName::of_client(client))
+                && let Some(store) = vhost.session_store(client)
                 && (matches!(origin, Origin::OldCluster) || vhost.queue(name.as_bytes()).is_some())
             {
                 let (_, clients) = stores.entry(store.id()).or_insert((store, BTreeMap::new()));

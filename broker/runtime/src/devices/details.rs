@@ -8,7 +8,6 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, timeout_at};
 use warren_api::admin_v1 as proto;
 use warren_broker_core::auth::access::Access;
-use warren_broker_core::definitions::mqtt::StoreName;
 use warren_broker_core::mqtt::inspect::{self, ListedSubscription};
 use warren_broker_core::shard::effect::Reply;
 use warren_broker_core::shard::mqtt::SessionSummary;
@@ -151,7 +150,7 @@ impl Devices {
 
     async fn will(&self, session: Option<&SessionSummary>) -> Option<proto::MqttContent> {
         let (id, _) = session?.will?;
-        let store = self.store(StoreName::of_client(&session?.client_id))?;
+        let store = self.vhost.session_store(&session?.client_id)?;
         let content = self.content((store, id), PREVIEW_BYTES).await?;
         self.check_topic(Access::Read, &content.topic).await.ok()?;
         Some(content)

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use tonic::Status;
 use warren_broker_core::auth::access::{Access, Resource};
 use warren_broker_core::auth::need::Need;
-use warren_broker_core::definitions::mqtt::{StoreName, session_queue};
+use warren_broker_core::definitions::mqtt::session_queue;
 use warren_broker_core::mqtt::inspect;
 use warren_broker_core::operations::{Actor, Operation};
 use warren_broker_core::shard::mqtt::{EndReason, MqttReply, MqttRequest, SessionSummary};
@@ -81,7 +81,7 @@ impl Devices {
 
     async fn evict(&self, session: SessionSummary, ends_session: bool) -> Result<(), Status> {
         let client_id = super::text(&session.client_id);
-        let store = self.store(StoreName::of_client(&session.client_id));
+        let store = self.vhost.session_store(&session.client_id);
         let request = MqttRequest::Evict {
             client_id: session.client_id,
             ticket: session.ticket,

@@ -12,7 +12,6 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 use tonic::Status;
 use warren_api::admin_v1 as proto;
-use warren_broker_core::definitions::mqtt::StoreName;
 use warren_broker_core::ids::QueueId;
 use warren_broker_core::mqtt::inspect::{self, IdRange};
 use warren_broker_core::shard::mqtt::{LISTED_MAX, Query, SessionSummary};
@@ -150,7 +149,7 @@ impl Devices {
     async fn look_up(&self, ids: &[Bytes]) -> Result<Vec<Found>, Status> {
         let mut by_store = BTreeMap::<QueueId, (&Queue, Vec<Bytes>)>::new();
         for id in ids {
-            if let Some(store) = self.store(StoreName::of_client(id)) {
+            if let Some(store) = self.vhost.session_store(id) {
                 let entry = by_store.entry(store.id());
                 entry
                     .or_insert_with(|| (store, Vec::new()))
@@ -195,13 +194,12 @@ impl Devices {
 
     /// Also returns the queues of all sessions that were read, whatever their state.
     async fn read_stores(&self, criteria: &Criteria) -> Result<(Page, Vec<QueueId>), Status> {
-        let names = StoreName::all().filter(|it| *it != StoreName::Retained);
-        let stores = Vec::from_iter(names.filter_map(|it| self.store(it)));
+        let stores = Vec::from_iter(self.vhost.session_stores());
         let mut merge = Merge::new(stores.len(), &criteria.after);
         let (mut page, mut known) = (Page::default(), Vec::new());
         let deadline = Instant::now() + SEARCH_TIME;
         // The client ids are spread evenly, so the first round mostly fills the page.
-        let mut batch = criteria.limit / 8 + 8;
+        let mut batch = 2 * criteria.limit / stores.len().max(2) + 8;
         loop {
             let (wanted, mut queries) = (merge.wanted(batch), Vec::new());
             for (at, after) in &wanted {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::time::timeout;
-use warren_broker_core::definitions::mqtt::{DEVICES_SINCE, StoreName};
+use warren_broker_core::definitions::mqtt::DEVICES_SINCE;
 use warren_broker_core::shard::mqtt::{MqttReply, MqttRequest, Query};
 use warren_broker_core::topology::Queue;
 use warren_cluster::task::BoxFuture;
@@ -36,11 +36,9 @@ async fn count(broker: &Broker, led: &Snapshot) -> Option<u64> {
     let mut sessions = 0;
     for vhost in &vhosts {
         let mut requests = Vec::new();
-        for name in StoreName::all().filter(|it| *it != StoreName::Retained) {
-            if let Some(store) = vhost.mqtt_store(name).filter(|it| is_used(it)) {
-                let only_total = MqttRequest::Inspect(Query::Clients(Vec::new()));
-                requests.push(broker.request_from_store(store, only_total));
-            }
+        for store in vhost.session_stores().filter(|it| is_used(it)) {
+            let only_total = MqttRequest::Inspect(Query::Clients(Vec::new()));
+            requests.push(broker.request_from_store(store, only_total));
         }
         for reply in join_all(requests).await {
             let MqttReply::Listing(listing) = reply? else {

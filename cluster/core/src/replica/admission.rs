@@ -90,6 +90,11 @@ impl<M: Machine, T: Copy> Replica<M, T> {
 
     /// Proposes an origin's entry, or the entry that replaces it if the machine does not accept it.
     pub(super) fn propose_batch(&mut self, entry: Bytes, time: Time) -> bool {
+        let has_proposed = self.propose_prerequisites(time);
+        self.propose_or_defer(entry, time) || has_proposed
+    }
+
+    fn propose_or_defer(&mut self, entry: Bytes, time: Time) -> bool {
         // An entry that found no disk space is a refusal already.
         let numbered = Header::decode(&entry)
             .ok()

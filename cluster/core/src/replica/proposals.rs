@@ -5,7 +5,8 @@
 
 use super::{Replica, sealed};
 use crate::batch::Batch;
-use crate::ids::{Instant, Now};
+use crate::broken;
+use crate::ids::{Instant, Now, Time};
 use crate::machine::Machine;
 
 /// The maximum time for which commands that are not urgent wait to share another entry's sync.
@@ -50,9 +51,20 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         urgent && self.propose_commands(now)
     }
 
+    /// Proposes the waiting commands if the next batch may depend on them.
+    pub(super) fn propose_prerequisites(&mut self, time: Time) -> bool {
+        let is_needed = self.proposals.has_prerequisite() && !broken!("publish_overtakes_create");
+        is_needed && self.serving_term.is_some() && self.propose_commands_at(time)
+    }
+
     /// Proposes the machine's commands as one entry. They keep waiting while Raft accepts no
     /// proposals, because the inputs behind them are acknowledged when that entry is applied.
     pub(super) fn propose_commands(&mut self, now: Now) -> bool {
+        let time = self.next_time(now);
+        self.propose_commands_at(time)
+    }
+
+    fn propose_commands_at(&mut self, time: Time) -> bool {
         if !self.consensus.takes_proposals() {
             return false;
         }
@@ -60,7 +72,6 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         self.remote_clients.sealed(self.origin.node());
         self.urgent = false;
         self.proposals_since = None;
-        let time = self.next_time(now);
         self.propose(sealed(batch, time))
     }
 }

@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result, bail, ensure};
 use tokio::runtime::Runtime;
 use warren_protocol::amqp10::{Sections, Value};
-use warren_protocol::mqtt::{Ack, Kind, Packet, Publish, QoS};
+use warren_protocol::mqtt::{Ack, Kind, Packet, Publish, QoS, Will};
 
 use super::v0_2::upgrade_with_dead_letters;
 use super::v0_3::{check_data_and_backup, check_stream_and_shovel, define_shovel};
@@ -11,7 +11,10 @@ use super::{binary_of, node_with_data_of};
 use crate::Context;
 use crate::admin::done;
 use crate::broker::Node;
+use crate::folder::Folder;
+use crate::http::Api;
 use crate::links::Site;
+use crate::message_backups::back_up;
 use crate::protocols::mqtt::{Client, Event, Login, Message};
 use crate::protocols::{address, amqp10};
 use crate::system::eventually;
@@ -44,6 +47,75 @@ pub(crate) fn data_of_f0d1319d_opens(context: &Context, runtime: &Runtime) -> Re
         "the mute is lost: {mutes}"
     );
     running.stop()
+}
+
+/// The fixture's vhost has 16 session stores, and a new vhost has 64.
+pub(crate) fn sessions_are_restored_between_a_vhost_of_f0d1319d_and_a_new_one(
+    context: &Context,
+    _: &Runtime,
+) -> Result<()> {
+    let backups = Folder::new("layout-backups")?;
+    let mut old = node_with_data_of(context, RELEASE)?;
+    let mut new = Node::new(context, "wide-layout")?;
+    for node in [&mut old, &mut new] {
+        node.enable_protocols();
+        node.set("WARREN_BACKUP_TIME", "off");
+        node.set("WARREN_BACKUP_FOLDER", backups.path().to_string_lossy());
+    }
+    let running = [old.start()?, new.start()?];
+    copy_sessions(&old, &new, "out")?;
+    copy_sessions(&new, &old, "back")?;
+    let last_store = ["queue", "show", "amq.mqtt.sessions.3f"];
+    done(&new, &last_store)?;
+    ensure!(
+        done(&old, &last_store).is_err(),
+        "the old vhost has got further stores"
+    );
+    running.into_iter().try_for_each(|it| it.stop())
+}
+
+/// Backs up connected devices, and checks their sessions and wills after a restore.
+fn copy_sessions(from: &Node, to: &Node, prefix: &str) -> Result<()> {
+    let ids = Vec::from_iter((10..34).map(|number| format!("{prefix}-{number}")));
+    let mut devices = Vec::new();
+    for id in &ids {
+        let will = Will {
+            qos: QoS::AtLeastOnce,
+            topic: prefix,
+            payload: id.as_bytes(),
+            ..Will::default()
+        };
+        let login = Login {
+            expiry_seconds: 7777,
+            will: Some(will),
+            ..Login::persistent(id)
+        };
+        devices
+            .push_mut(connect(from, &login)?)
+            .subscribe(prefix, QoS::AtLeastOnce)?;
+    }
+    let (backup, _) = back_up(from)?;
+    // A repeated restore must find each store complete.
+    for _ in 0..2 {
+        done(to, &["backup", "restore", &backup, "--allow-duplicates"])?;
+    }
+    let api = Api::of(to).login("guest", "guest");
+    for id in &ids {
+        let found = api.get(&format!("/api/mqtt/%2F/clients/{id}"))?;
+        ensure!(
+            found["expiry_seconds"] == 7777 && found["imported"] == false,
+            "{found}"
+        );
+        let mut device = resume(to, id)?;
+        let mut wills = receive(&mut device, ids.len())?;
+        wills.sort_by(|left, right| left.body.cmp(&right.body));
+        let senders = wills.iter().map(|it| &it.body[..]);
+        ensure!(
+            senders.eq(ids.iter().map(String::as_bytes)),
+            "{id} got {wills:?}"
+        );
+    }
+    Ok(())
 }
 
 fn check_amqp10_message(node: &Node) -> Result<()> {

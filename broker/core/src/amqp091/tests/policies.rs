@@ -126,6 +126,7 @@ fn refused_options_apply_once_a_snapshot_reaches_their_version() {
     let queue = vhost.queue(b"q").expect("is declared");
     let config = QueueConfig {
         cluster_version: 0,
+        awaits_adoption: false,
         auto_delete: false,
         options: world.topology.options(queue).encode(),
         version,

@@ -2,6 +2,7 @@
 
 use super::rig::*;
 use crate::amqp091::tests::unsent;
+use crate::definitions::mqtt::StoreLayout;
 use crate::definitions::shard_choice::QueueShards as _;
 
 const QUEUE: &str = "mqtt-subscription-cqos1";
@@ -9,8 +10,10 @@ const QUEUE: &str = "mqtt-subscription-cqos1";
 /// A node with RabbitMQ's queues for subscriptions to `zero` at QoS 0 and to `one` at QoS 1.
 fn rig(is_misplaced: bool) -> Rig {
     let mut rig = Rig::new();
-    let required = 2_u32.chooser(0).required("/", QUEUE.as_bytes());
-    let shard = required.expect("a session's name").0;
+    let shard = 2_u32
+        .chooser(0)
+        .of_session("/", StoreLayout::Narrow, b"c")
+        .0;
     for (queue, key) in [("mqtt-subscription-cqos0", "zero"), (QUEUE, "one")] {
         rig.world
             .queue(queue, if is_misplaced { 3 - shard } else { shard });

@@ -79,7 +79,9 @@ fn restore_session(rig: &mut Rig, expiry: u32, will_delay: u32, had_queue: bool)
     let record = restorer.record(vhost, &record.encode(), |_| had_queue);
     let messages = [record, restorer.will(&saved("offline", will_delay))];
     let messages = messages.map(|it| it.expect("is converted"));
-    restore(rig, StoreName::of_client(b"d"), &messages);
+    let vhost = rig.world.topology.vhost("/").expect("the vhost");
+    let store = vhost.mqtt_layout().expect("the stores").store_of(b"d");
+    restore(rig, store, &messages);
 }
 
 #[test]

@@ -5,7 +5,7 @@ use warren_protocol::{FieldTable, Properties as Amqp, Table};
 
 use super::rig::*;
 use crate::amqp091::tests::world::{publish_frames, short};
-use crate::definitions::mqtt::{CLIENT_ID_BYTES_MAX, MARKER};
+use crate::definitions::mqtt::{CLIENT_ID_BYTES_MAX, MARKER, StoreLayout};
 use crate::definitions::shard_choice::QueueShards as _;
 
 fn publish(rig: &mut Rig, exchange: &str, key: &str) {
@@ -83,8 +83,8 @@ fn imported_subscription_matches_by_routing_key_until_its_client_spells_it() {
     for (level, sparkplug) in [(0, false), (1, false), (1, true)] {
         let (mut rig, queue) = (Rig::new(), format!("mqtt-subscription-cqos{level}"));
         rig.options.sparkplug = sparkplug;
-        let shard = 2_u32.chooser(0).required("/", b"mqtt-subscription-cqos1");
-        rig.world.queue(&queue, shard.expect("a session's name").0);
+        let shard = 2_u32.chooser(0).of_session("/", StoreLayout::Narrow, b"c");
+        rig.world.queue(&queue, shard.0);
         let key = if sparkplug {
             "spBv1___0.g.#"
         } else {

@@ -3,7 +3,10 @@
 use warren_cluster_core::ids::Instant;
 
 use super::*;
-use crate::definitions::mqtt::{MARKER, MQTT_SINCE, MqttLimits, StoreName};
+use crate::definitions::changes::create_own_queue;
+use crate::definitions::mqtt::{
+    MARKER, MQTT_SINCE, MqttLimits, StoreLayout, WIDE_LAYOUT_SINCE, session_queue,
+};
 
 const SHARE: &str = "mqtt-share-group/a";
 
@@ -41,11 +44,48 @@ fn stores_wait_for_the_upgrade_and_share_their_shards_with_their_sessions() {
         let name = declared(world.run(1, marked(&format!("mqtt-subscription-{id}qos1"))));
         let vhost = world.topology.vhost("/").expect("exists");
         let queue = vhost.queue(name.as_bytes()).expect("is declared");
-        let store = vhost.mqtt_store(StoreName::of_client(id.as_bytes()));
+        let store = vhost.session_store(id.as_bytes());
         assert_eq!(store.map(|it| it.row.shard), Some(queue.row.shard));
         assert_eq!(vhost.own_queues().count(), 17);
         let limit = MqttLimits::default().queued_messages;
         assert_eq!(world.topology.options(queue).max_length, Some(limit));
+    }
+}
+
+#[test]
+fn vhost_keeps_the_stores_that_it_got_at_its_first_connection() {
+    for (version, layout) in [
+        (MQTT_SINCE, StoreLayout::Narrow),
+        (WIDE_LAYOUT_SINCE, StoreLayout::Wide),
+    ] {
+        let mut world = World::new();
+        for version in [version, WIDE_LAYOUT_SINCE] {
+            world.topology.set_cluster_version(version);
+            assert_eq!(world.run(1, Operation::DeclareMqttStores), Ok(Answer::Done));
+        }
+        let vhost = world.vhost();
+        assert_eq!(vhost.own_queues().count(), layout as usize + 1);
+        for id in 0..=u8::MAX {
+            let store = vhost.session_store(&[id]).expect("is declared");
+            assert_eq!(store.mqtt_store(), Some(layout.store_of(&[id])));
+        }
+    }
+}
+
+#[test]
+fn vhost_without_stores_gets_the_layout_of_its_imported_sessions() {
+    let chooser = 64_u32.chooser(0);
+    for layout in StoreLayout::ALL {
+        let mut world = World::new();
+        for id in [&b"a"[..], b"sensor-1"] {
+            let shard = chooser.of_session("/", layout, id);
+            world.transact(
+                ShardId::DEFINITIONS,
+                &create_own_queue("/", &session_queue(id), shard),
+            );
+        }
+        world.topology.set_cluster_version(WIDE_LAYOUT_SINCE);
+        assert_eq!(world.topology.choose_mqtt_layout("/", &chooser), layout);
     }
 }
 

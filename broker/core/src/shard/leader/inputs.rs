@@ -60,6 +60,8 @@ impl Shard {
             && let Some(parked) = self.leader.pending.awaiting_create(queue)
         {
             parked.push(input);
+            // The creation may be deferred.
+            context.urgent |= !context.proposals.is_empty();
             return;
         }
         self.handle(input, context);
@@ -127,7 +129,10 @@ impl Shard {
     fn handle_holder_input(&mut self, input: &Input, context: &mut Context<'_, Effect>) {
         // The settles of a consumer that ends are not deferred, because it may be the last thing
         // that a job does before its machine is switched off.
-        context.urgent |= matches!(input, Input::Detach { .. } | Input::RemoveHolder { .. });
+        if let Input::Detach { queue, .. } | Input::RemoveHolder { queue, .. } = *input {
+            let has_had_messages = |slot: &Slot| slot.queue.next > 1;
+            context.urgent |= self.slots.get(queue).is_some_and(has_had_messages);
+        }
         match *input {
             Input::Detach {
                 queue,
@@ -257,9 +262,11 @@ impl Shard {
             }),
             options: &config.options,
         };
-        context
-            .proposals
-            .push(|out| command::encode_create(out, &create));
+        let write = |out: &mut _| command::encode_create(out, &create);
+        if config.awaits_adoption {
+            return context.proposals.push_prerequisite(write);
+        }
+        context.proposals.push(write);
         context.urgent = true;
     }
 

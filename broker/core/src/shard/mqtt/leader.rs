@@ -16,8 +16,8 @@ use warren_cluster_core::machine::Context;
 use super::read::Page;
 use super::retained::fits_quota;
 use super::{
-    ConnectRequest, EndReason, MqttIndex, MqttInput, MqttReply, MqttRequest, Owner, Publisher,
-    SessionRecord, command, inspect, publisher_of,
+    ConnectRequest, EndReason, MqttIndex, MqttInput, MqttReply, MqttRequest, Owner, PacketStep,
+    Publisher, SessionRecord, command, inspect, publisher_of,
 };
 use crate::definitions::mqtt::StoreOptions;
 use crate::ids::{Holder, QueueId, SessionId, Token};
@@ -286,8 +286,25 @@ impl Shard {
             return reply_to(owner, token, reply, context);
         }
         let write = |out: &mut _| command::encode_request(out, &input);
+        if self.is_deferrable(&input) {
+            return context.proposals.push_deferrable(write);
+        }
         context.proposals.push(write);
         context.urgent = true;
+    }
+
+    /// Whether a request can wait for the shard's next entry (decision 0173).
+    fn is_deferrable(&self, input: &MqttInput) -> bool {
+        match &input.request {
+            MqttRequest::Update(steps) => steps.iter().all(PacketStep::is_deferrable),
+            // Without a will or a new expiry, the loss of the connection has the same result.
+            MqttRequest::Disconnect { record, .. } => {
+                let address = self.mqtt.owners.get(&input.owner);
+                let session = address.and_then(|it| self.session(*it));
+                record.is_empty() && session.is_some_and(|it| it.will.is_none())
+            }
+            _ => false,
+        }
     }
 
     /// The reply to a connect request that is not logged.

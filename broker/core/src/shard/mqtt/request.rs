@@ -138,6 +138,20 @@ pub enum PacketStep {
     SentUpTo(u32, Box<[u8]>),
 }
 
+impl PacketStep {
+    /// Whether the step only records that work is complete. If a crash loses it, the session's next
+    /// connection repeats that work, so no packet waits for its commit.
+    #[must_use]
+    pub fn is_deferrable(&self) -> bool {
+        match self {
+            Self::Rebinding(has_begun) => !has_begun,
+            // Only a SUBSCRIBE adds filters, and it clears `live_from`.
+            Self::Unsent(it) => it.filters.is_empty() || it.live_from.is_some(),
+            _ => false,
+        }
+    }
+}
+
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum MqttReply {
     /// The connection's place in the order of takeovers. Its node repeats the request with this

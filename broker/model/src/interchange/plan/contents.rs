@@ -11,6 +11,7 @@ use super::links::has_upstreams;
 use super::{Action, Links, Planner, UnitPlan};
 use crate::definitions::changes::{self, BindingEnd};
 use crate::definitions::mqtt::{SHARED_PREFIX, is_session_name};
+use crate::definitions::mqtt::{StoreLayout, client_of};
 use crate::definitions::shard_choice::ShardChooser;
 use crate::definitions::{
     BindingKey, DeclareQueue, DestinationKind, ExchangeKind, ExchangeRow, IncarnationRow,
@@ -36,6 +37,7 @@ pub(super) struct VhostImport<'a> {
     /// Whether Warren wrote the file.
     is_own: bool,
     session_expiry_seconds_max: u32,
+    mqtt_layout: StoreLayout,
     pub(super) cluster_version: u32,
     home: NodeIncarnation,
     /// The precondition under which this node may create a transient queue. `Err` if the node is
@@ -98,6 +100,9 @@ impl Planner<'_> {
             wanted: self.definitions.contents.get(name).unwrap_or(&none),
             is_own: self.definitions.is_own,
             session_expiry_seconds_max: self.options.session_expiry_seconds_max,
+            mqtt_layout: self
+                .topology
+                .choose_mqtt_layout(name, &self.chooser.borrow()),
             cluster_version: self.topology.cluster_version(),
             home: self.options.home,
             alive: self.alive(),
@@ -307,8 +312,10 @@ impl VhostImport<'_> {
         let shard = if wanted.durable {
             // The leader locator is ignored, because an import has no client and would put all
             // queues on one node.
-            let required = chooser.required(self.name, name.as_bytes());
-            required.unwrap_or_else(|| chooser.choose(self.name, &wanted.arguments, false))
+            match client_of(name.as_bytes()) {
+                Some(client_id) => chooser.of_session(self.name, self.mqtt_layout, client_id),
+                None => chooser.choose(self.name, &wanted.arguments, false),
+            }
         } else {
             ShardId::queues_of(self.home.node)
         };

@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use warren_broker_core::definitions::mqtt::{
-    StoreName, WILL_CONTROL_SINCE, client_hash, client_of,
+    StoreLayout, StoreName, WILL_CONTROL_SINCE, client_hash, client_of,
 };
 use warren_broker_core::dispatch::mqtt_restore::{SessionRestorer, marked_as_restored};
 use warren_broker_core::interchange::Definitions;
 use warren_broker_core::message::MessageParts;
 use warren_broker_core::message::native::MqttPart;
 use warren_broker_core::shard::mqtt::SessionRecord;
-use warren_broker_core::topology::{Queue, Topology};
+use warren_broker_core::topology::{Queue, Topology, Vhost};
 
 use super::catalog::SavedQueue;
 use crate::backup::Selection;
@@ -51,7 +51,7 @@ impl MqttStores {
             let is_missing = |name: &&String| {
                 let client = client_of(name.as_bytes());
                 let client = client.filter(|it| selection.client().is_none_or(|only| only == *it));
-                let store = client.map(|it| StoreName::of_client(it).queue());
+                let store = client.map(|it| StoreLayout::Wide.store_of(it).queue());
                 let store = store.and_then(|it| String::from_utf8(it).ok());
                 let found = topology
                     .vhost(vhost)
@@ -120,6 +120,15 @@ impl MqttStores {
             )
         })
     }
+}
+
+/// The store of `vhost` for a saved record or will. The backup may have another number of stores.
+pub(super) fn store_for<'a>(vhost: &'a Vhost, message: &[u8]) -> Option<&'a Queue> {
+    let hash = match SessionRecord::decode(message) {
+        Some(record) => client_hash(record.client_id),
+        None => MqttPart::decode(MessageParts::decode(message)?.native)?.publisher,
+    };
+    vhost.mqtt_store(vhost.mqtt_layout()?.store_of_hash(hash))
 }
 
 /// Whether a message of a session store is this client's record, or was published by this client.

@@ -312,7 +312,9 @@ impl<'a> Restorer<'a> {
     async fn complete(&self, catalog: &Catalog, targets: &Targets) -> Result<(), Error> {
         for (at, latest) in targets::latest_ids(self.broker, targets).await? {
             let (saved, target) = (&catalog.queues[at], &targets[&at]);
-            if latest != Some(target.latest) {
+            let siblings = targets::latest_ids(self.broker, &target.siblings).await?;
+            let is_complete = |(at, latest)| latest == Some(target.siblings[&at].latest);
+            if latest != Some(target.latest) || !siblings.into_iter().all(is_complete) {
                 let cause = "the queue was deleted or purged, or another restore wrote to it";
                 self.give_up(saved, cause);
             } else if let Some(stream) = target.queue.as_ref().filter(|_| saved.is_stream) {
@@ -447,9 +449,11 @@ impl<'a> Restorer<'a> {
     ) -> Result<(), Error> {
         let (now, mut expired, mut discarded) = (self.source.backups.now_ms(), 0, 0);
         target.is_written = true;
-        let queue = target.queue.as_ref().filter(|_| !self.options.dry_run);
-        let destination = queue.map(|it| it.destination());
+        let queue = target.queue.clone().filter(|_| !self.options.dry_run);
         let topology = self.broker.topology();
+        let stores = topology
+            .vhost(&of.vhost)
+            .filter(|_| Kind::of(of) == Kind::Sessions);
         check_protocols(&topology, of, messages)?;
         let client = self.only_client(of);
         for saved in messages {
@@ -472,15 +476,16 @@ impl<'a> Restorer<'a> {
                 let head = message::head_len(&saved.message);
                 discarded += queue.push((saved.message.len() as u32).saturating_sub(head));
             }
-            let after = std::mem::replace(&mut target.latest, saved.id);
-            if let Some(destination) = destination {
+            if let Some(queue) = &queue {
+                let store = stores.and_then(|it| mqtt::store_for(it, &saved.message));
+                let queue = store.unwrap_or(queue);
                 let message = (&saved.message[..], death.is_some());
-                let record = queue.and_then(|it| self.mqtt.convert(&topology, (of, it), message));
+                let record = self.mqtt.convert(&topology, (of, queue), message);
                 let restore = Restore {
-                    queue: destination.queue,
+                    queue: queue.id(),
                     source: target.source,
                     id: saved.id,
-                    after,
+                    after: target.advance(queue, saved.id),
                     delivery_count: u16::try_from(run.delivery_count).unwrap_or(u16::MAX),
                     state: MessageState {
                         expiry,
@@ -489,11 +494,11 @@ impl<'a> Restorer<'a> {
                     },
                     message: record.as_ref().unwrap_or(&saved.message),
                 };
-                self.submitter.push(destination.shard, &restore).await?;
+                self.submitter.push(queue.row.shard, &restore).await?;
             }
         }
         let count = if client.is_some() { 0 } else { run.count };
-        counter!(RESTORED).increment(if destination.is_some() { count } else { 0 });
+        counter!(RESTORED).increment(if queue.is_some() { count } else { 0 });
         self.tracker.count(|it| {
             it.done += count;
             it.expired += expired;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
+use warren_broker_core::definitions::mqtt::{StoreLayout, StoreName};
 use warren_broker_core::definitions::{HOLDING_QUEUE, QueueKind};
 use warren_broker_core::ids::QueueId;
 use warren_broker_core::shard::backup::{Query, QueueContents, RESTORE_CHECKS_SINCE, Response};
@@ -38,9 +39,11 @@ pub(super) struct Target {
     pub(super) limited: Option<LimitedQueue>,
     /// The queue's `x-expires`.
     pub(super) expires_ms: Option<u64>,
+    /// The further stores over which the sessions of a saved MQTT store are divided.
+    pub(super) siblings: Targets,
 }
 
-/// Targets by the index of their queue in the catalog.
+/// Targets by the index of their queue in the catalog, or siblings by their store's number.
 pub(super) type Targets = BTreeMap<usize, Target>;
 
 /// An existing target: its index in the catalog, its queue and its source.
@@ -57,6 +60,12 @@ impl Target {
         let vhost = topology.vhost(&saved.vhost);
         let queue = vhost.and_then(|it| it.queue(name.as_bytes()));
         let queue = queue.filter(|it| it.is_kept() || (it.is_own() && name == saved.name));
+        let queue = queue.or_else(|| match StoreName::parse(name.as_bytes())? {
+            StoreName::Sessions(at) => {
+                vhost?.mqtt_store(StoreLayout::Narrow.store_of_hash(at.into()))
+            }
+            StoreName::Retained => None,
+        });
         let limit = match queue.map(|it| (it, it.row.kind == QueueKind::Stream)) {
             Some((queue, is_stream)) if is_stream == saved.is_stream => {
                 Limit::of(&topology.options(queue))
@@ -91,6 +100,7 @@ impl Target {
                 .map(|it| topology.options(it))
                 .filter(|it| !it.expires_with_session)
                 .and_then(|it| it.expires),
+            siblings: Targets::new(),
         })
     }
 
@@ -104,7 +114,19 @@ impl Target {
             is_stopped: false,
             limited: None,
             expires_ms: None,
+            siblings: Targets::new(),
         }
+    }
+
+    /// Records that a saved message goes to `queue`. Returns the id of that queue's previous one.
+    pub(super) fn advance(&mut self, queue: &Queue, id: u64) -> u64 {
+        let is_own = self.queue.as_ref().is_some_and(|it| it.id() == queue.id());
+        if !is_own && let Some(StoreName::Sessions(at)) = queue.mqtt_store() {
+            let new = || Self::of_store(queue.clone(), self.source);
+            let sibling = self.siblings.entry(at.into()).or_insert_with(new);
+            return std::mem::replace(&mut sibling.latest, id);
+        }
+        std::mem::replace(&mut self.latest, id)
     }
 
     /// Restricts a session store to the session of this queue. The store ignores the messages of a

@@ -6,6 +6,7 @@
 mod device;
 mod evictions;
 mod ledger;
+mod new_session;
 mod private_queue;
 mod stomp;
 
@@ -57,6 +58,7 @@ pub fn run_mqtt(seed: u64, trace: Trace) -> Report {
     run.leave(|_| true);
     run.wait(Run::leaked);
     if run.rng.permille(500) && run.cluster.recover_from_faults() {
+        new_session::publish_before_adoption(&mut run.cluster);
         private_queue::stage(&mut run.cluster);
     }
     run.report()
