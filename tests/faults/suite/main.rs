@@ -276,6 +276,7 @@ const LONG: &[(&str, Test)] = tests![
     transient_objects::consumers_continue_after_their_node_was_paused,
     transient_objects::deleting_a_vhost_or_user_closes_its_connections_on_all_nodes,
     statistics::statistics_order_consumers_consistently_and_sum_all_objects,
+    statistics::channel_with_many_queues_has_exact_counters,
     statistics::discards_and_pending_dead_letters_are_reported,
     statistics::top_redraws_in_place_and_fits_its_terminal,
     dev::dev_with_keep_preserves_data_across_runs,

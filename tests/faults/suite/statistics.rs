@@ -54,6 +54,33 @@ async fn work(trio: &Trio) -> Result<(Client, Client, lapin::Consumer)> {
     Ok((publisher, consumer, deliveries))
 }
 
+/// The ledger sorts the counts of a channel that has used more queues than it lists as targets.
+pub(crate) fn channel_with_many_queues_has_exact_counters(
+    context: &Context,
+    runtime: &Runtime,
+) -> Result<()> {
+    let node = Node::new(context, "many-counters")?;
+    let running = node.start()?;
+    let names = Vec::from_iter((0..100).map(|number| format!("q{number}")));
+    let _connected = runtime.block_on(async {
+        let client = Client::connect(&node.uri()).await?;
+        for name in &names {
+            client.declare(name, Kind::Durable).await?;
+            client.publish(name, b"message").await?;
+        }
+        let mut consumers = Vec::new();
+        for name in &names {
+            consumers.push(client.consume(name).await?);
+        }
+        anyhow::Ok((client, consumers))
+    })?;
+    let expected = json!({ "/message_stats/deliver": 1, "/messages_unacknowledged": 1 });
+    for name in &names {
+        shows(&node, &format!("/api/queues/%2F/{name}"), &expected)?;
+    }
+    running.stop()
+}
+
 /// The restarted node 1 has copied the samples from `before` its failure.
 fn past_survives_the_restart(trio: &Trio, before: &Value) -> Result<()> {
     let before = before.pointer(SAMPLES).and_then(Value::as_array);

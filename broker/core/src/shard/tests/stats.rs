@@ -40,7 +40,7 @@ fn statistics_visit_only_changed_queues_until_leadership_changes() {
     rig.publish(&[queue_of(130)], None, b"a");
     rig.input(Input::Drop { queue: queue_of(3) });
     rig.commit();
-    rig.input(Input::ReadHeads(rig.shard.stale_heads(0, 10)));
+    rig.input(Input::ReadHeads(rig.shard.stale_heads(0, 10, |_| true)));
     assert_eq!(changes(&rig), [(3, None), (130, Some(1))]);
 
     rig.begin_checkpoint();
@@ -123,7 +123,7 @@ fn head_timestamps_are_read_within_a_budget_and_follow_the_oldest_message() {
     ] {
         rig.pass(millis);
         rig.commit();
-        let heads = rig.shard.stale_heads(0, usize::MAX);
+        let heads = rig.shard.stale_heads(0, usize::MAX, |_| true);
         assert_eq!(heads.len(), stale);
         rig.store.cold = true;
         rig.input(Input::ReadHeads(heads));
@@ -133,6 +133,19 @@ fn head_timestamps_are_read_within_a_budget_and_follow_the_oldest_message() {
             .filter(|it| it.head_timestamp == timestamp);
         assert_eq!(found.count(), known);
         changes(&rig);
+    }
+}
+
+#[test]
+fn queue_with_a_postponed_head_is_collected_until_its_head_is_read() {
+    let mut rig = Rig::new(true);
+    rig.create(queue_of(0), &QueueOptions::default());
+    rig.publish(&[queue_of(0)], None, b"a");
+    rig.commit();
+    for (is_due, expected) in [(false, (0, 1)), (true, (1, 1)), (true, (0, 0))] {
+        let heads = rig.shard.stale_heads(0, 10, |_| is_due);
+        rig.input(Input::ReadHeads(heads.clone()));
+        assert_eq!((heads.len(), changes(&rig).len()), expected);
     }
 }
 

@@ -11,11 +11,10 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use warren_broker_core::discards::Discard;
-use warren_broker_core::endpoint::counters::Count;
 use warren_broker_core::ids::QueueId;
 use warren_broker_core::node::LaneInput;
 use warren_broker_core::shard::input::Input;
-use warren_broker_core::shard::stats::{QueueLevels, ShardCounters, SlotChange};
+use warren_broker_core::shard::stats::{ShardCounters, SlotChange};
 use warren_broker_core::topology::Topology;
 use warren_cluster::Status;
 use warren_cluster_core::ids::{NodeId, ShardId};
@@ -26,6 +25,7 @@ use super::gauges::QueueTotals;
 use super::history::{ARCHIVES_SINCE, Figure, Frame, PERIOD_MILLIS, Pending, Series};
 use super::led_queues::{LedQueues, Owner};
 use super::ledger::{Ledger, Totals};
+use super::queue_changes::QueueChanges;
 use super::report::{
     Connections, ConsumerTroubles, Counters, ExchangeTotals, Queues, Replica, Summary, VhostTotals,
 };
@@ -39,6 +39,9 @@ const SLOTS_AT_ONCE: usize = 512;
 /// This pause lets the lane handle the work that has arrived meanwhile.
 const PAUSE: Duration = Duration::from_micros(200);
 const HEADS_AT_ONCE: usize = 64;
+/// In a shard with more queues, the head of a new backlog is read one collection later. Most copies
+/// of a broadcast are consumed by then.
+const EAGER_HEADS_MAX: usize = 512;
 const SESSIONS_AT_ONCE: usize = 32;
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(100);
 /// Reports per session and snapshot. Its remaining consumers are reported in the next snapshot.
@@ -76,8 +79,8 @@ pub(super) struct Collector {
     shards: ShardCounters,
     /// This node's statistics at the end of the last period.
     before: Option<(Instant, Arc<Summary>, Arc<Queues>)>,
-    /// The last period's frame for each of the three parts.
-    frames: [Arc<Frame>; 3],
+    /// The last period's changes of the summary, the queues and the connections.
+    frames: (Frame, Arc<QueueChanges>, Arc<Frame>),
 }
 
 /// The values that must be read under locks of the message path.
@@ -111,6 +114,7 @@ impl Collector {
                 self.loops.report(queue.id(), &client, now);
             }
         }
+        self.ledger.enter_buffered(&topology);
         is_partial
     }
 
@@ -165,8 +169,8 @@ impl Collector {
         if ends_period {
             self.end_period(&topology, &summary, &queues);
         }
-        let [of_summary, of_queues, changes] = self.frames.clone();
-        (summary.changes, queues.changes) = (Frame::clone(&of_summary), of_queues);
+        let (of_summary, of_queues, changes) = self.frames.clone();
+        (summary.changes, queues.changes) = (of_summary, of_queues);
         let (summary, queues) = (Arc::new(summary), Arc::new(queues));
         if ends_period {
             self.before = Some((Instant::now(), Arc::clone(&summary), Arc::clone(&queues)));
@@ -241,7 +245,7 @@ impl Collector {
             raw_statistics.led.push(shard.0);
             raw_statistics.queues += queues as u64;
             if queues > 0 {
-                self.read_changes(broker, shard, &mut slice);
+                self.read_changes(broker, (shard, queues), &mut slice);
             }
         }
         for replica in &mut raw_statistics.replicas {
@@ -251,13 +255,18 @@ impl Collector {
     }
 
     /// Applies each slice before it reads the next, so a change of all queues needs no buffer.
-    fn read_changes(&mut self, broker: &Broker, shard: ShardId, slice: &mut Vec<SlotChange>) {
+    fn read_changes(
+        &mut self,
+        broker: &Broker,
+        (shard, queues): (ShardId, usize),
+        slice: &mut Vec<SlotChange>,
+    ) {
         let (lane, mut next) = (broker.lane(), Some(0));
         while let Some(from) = next {
             if lane.waiting() > 0 {
                 std::thread::sleep(PAUSE);
             }
-            read_heads(broker, shard, from);
+            self.read_heads(broker, (shard, queues), from);
             slice.clear();
             next = lane.inspect(|it| it.machine(shard)?.take_changes(from, SLOTS_AT_ONCE, slice));
             // A thread that has woken on this core would otherwise wait for the scheduler's next
@@ -268,6 +277,20 @@ impl Collector {
                 self.led
                     .apply(shard, change, now, |id| owner(&topology, id));
             }
+        }
+    }
+
+    /// Lets the leader read the oldest messages that have changed. If the lane is busy or the disk
+    /// has to be read, their timestamps appear in the next snapshot.
+    fn read_heads(&self, broker: &Broker, (shard, queues): (ShardId, usize), from: u32) {
+        let lane = broker.lane();
+        let had_messages = |id| self.led.levels.get(id).is_some_and(|it| it.messages() > 0);
+        let is_due = |id| queues <= EAGER_HEADS_MAX || had_messages(id);
+        let stale =
+            lane.inspect(|it| Some(it.machine(shard)?.stale_heads(from, SLOTS_AT_ONCE, is_due)));
+        for queues in stale.unwrap_or_default().chunks(HEADS_AT_ONCE) {
+            let input = Input::ReadHeads(queues.to_vec());
+            lane.submit(&mut vec![LaneInput::Machine { shard, input }]);
         }
     }
 
@@ -344,12 +367,11 @@ impl Collector {
         // All nodes end their periods at nearly the same times.
         let end = (events::now_millis() + PERIOD_MILLIS / 4) / PERIOD_MILLIS * PERIOD_MILLIS;
         let changes = &mut self.ledger.changes;
-        let frames = [
+        self.frames = (
             changes.summary.frame(end, millis),
-            queue_frame(&before, queues, end, millis),
-            changes.connections.frame(end, millis),
-        ];
-        self.frames = frames.map(Arc::new);
+            Arc::new(QueueChanges::between(&before, queues, end, millis)),
+            Arc::new(changes.connections.frame(end, millis)),
+        );
     }
 
     fn compare_node(&mut self, me: NodeId, before: &Summary, now: &Summary) {
@@ -378,10 +400,12 @@ fn compare_kept_shards(
     owner: impl Fn(QueueId) -> Owner,
 ) {
     for (id, from, to) in now.levels.changes_since(&before.levels) {
-        if before.led.contains(&to.shard.0)
+        let from = from.unwrap_or_default();
+        if (from.ready, from.unacked) != (to.ready, to.unacked)
+            && before.led.contains(&to.shard.0)
             && let Owner::Vhost(name) = owner(id)
         {
-            let (key, from) = (Series::Vhost(&name).key(), from.unwrap_or_default());
+            let key = Series::Vhost(&name).key();
             pending.moved(key, Figure::READY, from.ready, to.ready);
             pending.moved(key, Figure::UNACKED, from.unacked, to.unacked);
         }
@@ -393,53 +417,6 @@ fn owner(topology: &Topology, id: QueueId) -> Owner {
         Some(queue) if queue.is_own() => Owner::Broker,
         Some(queue) => Owner::Vhost(Arc::clone(&queue.vhost)),
         None => Owner::Unknown,
-    }
-}
-
-/// The messages that a queue had when this node became its leader are not a change.
-fn queue_frame(before: &Queues, now: &Queues, end: u64, millis: u64) -> Frame {
-    let change =
-        |key, figure, from: u64, to: u64| (key, figure, to.wrapping_sub(from).cast_signed());
-    let levels = now.levels.changes_since(&before.levels);
-    let levels = levels.filter_map(|(id, from, to)| {
-        let from = from.or_else(|| before.led.contains(&to.shard.0).then(QueueLevels::default))?;
-        let key = Series::Queue(id).key();
-        // A new leader counts refusals from 0.
-        let published = to.published + to.attempts.refused.saturating_sub(from.attempts.refused);
-        Some([
-            change(key, Figure::READY, from.ready, to.ready),
-            change(key, Figure::UNACKED, from.unacked, to.unacked),
-            change(key, Figure::of(Count::Publish), from.published, published),
-        ])
-    });
-    let traffic = now.traffic.changes_since(&before.traffic);
-    let traffic = traffic.flat_map(|(id, from, to)| {
-        let key = Series::Queue(id).key();
-        let counts = Figure::of_traffic()
-            .zip(from.unwrap_or_default().0)
-            .zip(to.0);
-        counts.map(move |((figure, from), to)| change(key, figure, from, to))
-    });
-    // No node can measure the period in which a leadership moves, so the last publish rate stays.
-    let moved = (before.led != now.led).then(|| before.levels.iter());
-    let moved = moved.into_iter().flatten();
-    let moved = moved.filter(|(_, it)| !now.led.contains(&it.shard.0));
-    let moved = moved.map(|(id, _)| {
-        let (key, figure) = (Series::Queue(id).key(), Figure::of(Count::Publish));
-        let rate = before.changes.rate(key, &[figure]);
-        (key, figure, (rate * millis as f64 / 1000.0).round() as i64)
-    });
-    Frame::new(end, millis, levels.flatten().chain(traffic).chain(moved))
-}
-
-/// Lets the leader read the oldest messages that have changed. If the lane is busy or the disk has
-/// to be read, their timestamps appear in the next snapshot.
-fn read_heads(broker: &Broker, shard: ShardId, from: u32) {
-    let lane = broker.lane();
-    let stale = lane.inspect(|it| Some(it.machine(shard)?.stale_heads(from, SLOTS_AT_ONCE)));
-    for queues in stale.unwrap_or_default().chunks(HEADS_AT_ONCE) {
-        let input = Input::ReadHeads(queues.to_vec());
-        lane.submit(&mut vec![LaneInput::Machine { shard, input }]);
     }
 }
 
@@ -508,6 +485,9 @@ impl Summary {
 
 #[cfg(test)]
 mod tests {
+    use warren_broker_core::endpoint::counters::Count;
+    use warren_broker_core::shard::stats::QueueLevels;
+
     use super::*;
 
     /// Each shard has one queue with the shard's id, to which this many messages were published.
@@ -544,8 +524,8 @@ mod tests {
             (leading(&[]), 9.0),
             (leading(&[]), 0.0),
         ] {
-            now.changes = Arc::new(queue_frame(&before, &now, 0, 1000));
-            assert_eq!(now.changes.rate(key, &[publish]), rate);
+            now.changes = Arc::new(QueueChanges::between(&before, &now, 0, 1000));
+            assert_eq!(now.changes.frame().rate(key, &[publish]), rate);
             before = now;
         }
     }

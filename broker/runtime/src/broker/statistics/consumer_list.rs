@@ -1,14 +1,18 @@
 //! The consumers of a channel, which stay encoded in blocks (about 14 bytes plus the tag each).
 //!
-//! A change rewrites one block. Snapshots share the other blocks, and deltas omit them.
+//! A change copies one block, without decoding its other consumers. Snapshots share the other
+//! blocks, and deltas omit them.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use prost::Message;
+use prost::encoding::{decode_varint, encode_varint};
 
 /// The length of the range of holder numbers that a block covers.
 const BLOCK_NUMBERS: u32 = 32;
+/// The key of [`Consumer::number`], which is the first field of a row unless the number is 0.
+const NUMBER_KEY: u8 = 1 << 3;
 
 #[derive(Clone, PartialEq, Message)]
 pub struct Consumer {
@@ -58,15 +62,32 @@ struct Block {
     /// Length-delimited consumers, in the order of their numbers.
     #[prost(bytes = "bytes", tag = "2")]
     rows: Bytes,
+    /// One bit for each number whose consumer has unacknowledged messages. Only the consumers' own
+    /// node reads it.
+    #[prost(uint32, tag = "3")]
+    unsettled: u32,
 }
 
 impl Block {
-    fn iter(&self) -> impl Iterator<Item = Consumer> + use<> {
-        let mut rest = self.rows.clone();
+    /// The encoded consumers, each with its position in the block.
+    fn rows(&self) -> impl Iterator<Item = (u32, &[u8])> {
+        let mut rest = &self.rows[..];
         std::iter::from_fn(move || {
-            let rest = Some(&mut rest).filter(|it| !it.is_empty())?;
-            Consumer::decode_length_delimited(rest).ok()
+            let mut row = Some(rest).filter(|it| !it.is_empty())?;
+            let len = prost::decode_length_delimiter(&mut row).ok()?;
+            (row, rest) = row.split_at_checked(len)?;
+            let number = match row.strip_prefix(&[NUMBER_KEY]) {
+                Some(mut value) => decode_varint(&mut value).ok()? as u32,
+                None => 0,
+            };
+            Some((number % BLOCK_NUMBERS, row))
         })
+    }
+
+    /// The consumers whose positions have a bit in `mask`.
+    fn select(&self, mask: u32) -> impl Iterator<Item = Consumer> {
+        let rows = self.rows().filter(move |(at, _)| mask >> at & 1 == 1);
+        rows.map_while(|(_, row)| Consumer::decode(self.rows.slice_ref(row)).ok())
     }
 }
 
@@ -77,7 +98,19 @@ impl ConsumerList {
 
     /// In the order of their numbers.
     pub fn iter(&self) -> impl Iterator<Item = Consumer> {
-        self.blocks.iter().flat_map(Block::iter)
+        self.select(false)
+    }
+
+    /// All consumers, or only those with unacknowledged messages.
+    pub(super) fn select(&self, only_unsettled: bool) -> impl Iterator<Item = Consumer> {
+        let others = if only_unsettled { 0 } else { u32::MAX };
+        let blocks = self
+            .blocks
+            .iter()
+            .map(move |it| (it, it.unsettled | others));
+        blocks
+            .filter(|(_, mask)| *mask != 0)
+            .flat_map(|(it, mask)| it.select(mask))
     }
 
     fn block(&self, index: u32) -> Option<&Block> {
@@ -91,31 +124,39 @@ impl ConsumerList {
         let mut changes = BTreeMap::from_iter(changes).into_iter().peekable();
         let (mut blocks, mut len, mut rows) = (Vec::new(), self.len, Vec::<u8>::new());
         while let Some(index) = changes.peek().map(|it| it.0 / BLOCK_NUMBERS) {
-            let mut slots = [const { None::<Consumer> }; BLOCK_NUMBERS as usize];
-            for known in self.block(index).into_iter().flat_map(Block::iter) {
-                let at = (known.number % BLOCK_NUMBERS) as usize;
-                slots[at] = Some(known);
-                len -= 1;
-            }
-            while let Some((number, mut new)) = changes.next_if(|it| it.0 / BLOCK_NUMBERS == index)
-            {
-                let slot = &mut slots[(number % BLOCK_NUMBERS) as usize];
-                if let (Some(new), Some(known)) = (&mut new, &*slot)
-                    && new.unacked > 0
-                    && new.unsettled_since == 0
-                {
-                    new.unsettled_since = known.unsettled_since;
-                }
-                *slot = new;
-            }
+            let block = self.block(index);
+            let mut unsettled = block.map_or(0, |it| it.unsettled);
+            let mut known_rows = block.into_iter().flat_map(Block::rows).peekable();
             rows.clear();
-            for consumer in slots.iter().flatten() {
-                let written = consumer.encode_length_delimited(&mut rows);
-                written.expect("a vector can grow");
-                len += 1;
+            for at in 0..BLOCK_NUMBERS {
+                let known = known_rows.next_if(|it| it.0 == at).map(|it| it.1);
+                let Some((_, new)) = changes.next_if(|it| it.0 == index * BLOCK_NUMBERS + at)
+                else {
+                    if let Some(row) = known {
+                        encode_varint(row.len() as u64, &mut rows);
+                        rows.extend_from_slice(row);
+                    }
+                    continue;
+                };
+                len = len + u32::from(new.is_some()) - u32::from(known.is_some());
+                unsettled &= !(1 << at);
+                let Some(mut new) = new else {
+                    continue;
+                };
+                if new.unacked > 0 && new.unsettled_since == 0 {
+                    let known = known.and_then(|row| Consumer::decode(row).ok());
+                    new.unsettled_since = known.map_or(0, |it| it.unsettled_since);
+                }
+                unsettled |= u32::from(new.unacked > 0) << at;
+                new.encode_length_delimited(&mut rows)
+                    .expect("a vector can grow");
             }
             let rows = Bytes::copy_from_slice(&rows);
-            blocks.push(Block { index, rows });
+            blocks.push(Block {
+                index,
+                rows,
+                unsettled,
+            });
         }
         self.apply(Self { blocks, len });
     }
@@ -133,7 +174,7 @@ impl ConsumerList {
             .filter(|it| self.block(it.index).is_none());
         let removed = removed.map(|it| Block {
             index: it.index,
-            rows: Bytes::new(),
+            ..Block::default()
         });
         Self {
             blocks: changed.chain(removed).collect(),
@@ -149,5 +190,37 @@ impl ConsumerList {
         delta.blocks.retain(|it| !it.rows.is_empty());
         delta.blocks.shrink_to_fit();
         *self = delta;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::hash::BuildHasher as _;
+
+    use foldhash::quality::FixedState;
+
+    use super::*;
+
+    #[test]
+    fn list_and_its_unsettled_consumers_follow_random_changes() {
+        let mut list = ConsumerList::default();
+        let mut model = BTreeMap::new();
+        for round in 0..100 {
+            let changes = Vec::from_iter((0..20).map(|at| {
+                let draw = FixedState::with_seed(round).hash_one(at) as u32;
+                let consumer = Consumer {
+                    number: draw % 200,
+                    unacked: draw >> 31,
+                    ..Consumer::default()
+                };
+                (consumer.number, (at % 3 > 0).then_some(consumer))
+            }));
+            model.extend(changes.clone());
+            list.update(changes.into_iter());
+            let all = model.values().flatten().cloned();
+            assert_eq!(list.count(), all.clone().count());
+            assert!(list.iter().eq(all.clone()));
+            assert!(list.select(true).eq(all.filter(|it| it.unacked > 0)));
+        }
     }
 }

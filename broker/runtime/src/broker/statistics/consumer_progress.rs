@@ -226,7 +226,9 @@ pub(super) fn find_stuck<'a>(
             it.unacked > 0 || connection.unread_since > 0 || no_credit_since(it) > 0
         };
         for channel in connection.channels.iter().filter(may_stall) {
-            for consumer in channel.consumers.iter() {
+            let of_all = [connection.unread_since, no_credit_since(channel)];
+            let are_all_stalled = of_all.iter().any(|since| (1..=cutoff).contains(since));
+            for consumer in channel.consumers.select(!are_all_stalled) {
                 match Stall::of(connection, channel, &consumer, cutoff) {
                     Some(it @ (Stall::NoCredit, _)) => without_credit.add(connection, consumer, it),
                     Some(it) => stuck.add(connection, consumer, it),

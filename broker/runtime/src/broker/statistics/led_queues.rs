@@ -1,7 +1,9 @@
 //! Keeps the levels of the queues that this node leads, and their totals, from the changes that the
 //! shards report.
 //!
-//! Invariant: each row of the table belongs to exactly one slot, and is counted once in the sums.
+//! Invariants:
+//! - Each row of the table belongs to exactly one slot, and is counted once in the sums.
+//! - A queue is looked up in the topology only once it has messages at a collection.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -30,14 +32,23 @@ pub(super) struct LedQueues {
     slots: BTreeMap<ShardId, Vec<Slot>>,
     /// The slots whose queue has an unknown owner.
     unresolved: BTreeSet<(ShardId, u32)>,
+    /// The names that the slots share.
+    vhosts: BTreeSet<VhostName>,
 }
+
+/// The outer pointer has half the size of the inner one.
+type VhostName = Arc<Arc<str>>;
 
 #[derive(Clone, Default)]
 struct Slot {
-    queue: Option<QueueId>,
+    /// It is 0 in an unused slot.
+    queue: QueueId,
     /// It is kept because the topology does not have the vhost of a deleted queue.
-    vhost: Option<Arc<str>>,
+    vhost: Option<VhostName>,
 }
+
+// The size is limited so that a million queues fit into memory.
+const _: () = assert!(size_of::<Slot>() <= 16);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Lengths {
@@ -79,57 +90,50 @@ impl LedQueues {
         let (at, Some(mut levels)) = *change else {
             return self.remove(shard, change.0);
         };
-        levels.changed_at = now;
-        let before = self.levels.get(levels.id);
-        let slot = self.slots.get(&shard).and_then(|it| it.get(at as usize));
-        if let Some((slot, before)) = slot.filter(|it| it.queue == Some(levels.id)).zip(before) {
-            if usage(&before) == usage(&levels) {
-                levels.changed_at = before.changed_at;
-            }
-            let vhost = slot.vhost.as_ref();
-            self.sums.count(&levels, vhost, u64::wrapping_add);
-            self.sums.count(&before, vhost, u64::wrapping_sub);
-            return self.levels.insert(levels.id, &levels);
+        if slot_mut(&mut self.slots, shard, at).queue != levels.id {
+            self.remove(shard, at);
+            self.remove_moved(levels.id);
         }
-        if let Some(moved) = before {
-            // Only a queue that was created again with the same id changes its slot.
-            let mut slots = self.slots.get(&moved.shard).into_iter().flatten();
-            if let Some(old) = slots.position(|it| it.queue == Some(moved.id)) {
-                self.remove(moved.shard, old as u32);
+        let slot = slot_mut(&mut self.slots, shard, at);
+        slot.queue = levels.id;
+        self.levels.update(levels.id, |before| {
+            let idle = before.filter(|it| usage(it) == usage(&levels));
+            levels.changed_at = idle.map_or(now, |it| it.changed_at);
+            if let Some(before) = &before {
+                self.sums
+                    .count(before, slot.vhost.as_deref(), u64::wrapping_sub);
+            }
+            levels
+        });
+        if slot.vhost.is_none() && has_contents(&levels) {
+            match owner(levels.id) {
+                Owner::Vhost(name) => slot.vhost = Some(intern(&mut self.vhosts, name)),
+                Owner::Broker => {}
+                Owner::Unknown => _ = self.unresolved.insert((shard, at)),
             }
         }
-        self.replace(shard, at, &levels, owner(levels.id));
+        self.sums
+            .count(&levels, slot.vhost.as_deref(), u64::wrapping_add);
     }
 
     /// Looks up the queues again that the topology did not have.
     pub(super) fn resolve(&mut self, owner: impl Fn(QueueId) -> Owner) {
         for (shard, at) in std::mem::take(&mut self.unresolved) {
-            let queue = self.slots[&shard][at as usize].queue;
-            if let Some(levels) = queue.and_then(|id| self.levels.get(id)) {
-                self.replace(shard, at, &levels, owner(levels.id));
+            if let Some(levels) = self.levels.get(self.slots[&shard][at as usize].queue) {
+                self.apply(shard, &(at, Some(levels)), levels.changed_at, &owner);
             }
         }
+        self.vhosts.retain(|it| Arc::strong_count(it) > 1);
     }
 
-    fn replace(&mut self, shard: ShardId, at: u32, levels: &QueueLevels, owner: Owner) {
-        self.remove(shard, at);
-        let vhost = match owner {
-            Owner::Vhost(name) => Some(name),
-            Owner::Broker => None,
-            Owner::Unknown => {
-                self.unresolved.insert((shard, at));
-                None
-            }
-        };
-        self.sums.count(levels, vhost.as_ref(), u64::wrapping_add);
-        self.levels.insert(levels.id, levels);
-        let (slots, at) = (self.slots.entry(shard).or_default(), at as usize);
-        if at >= slots.capacity() {
-            slots.reserve_exact(at + 1 + at / 8 - slots.len());
+    /// Only a queue that was created again with the same id changes its slot.
+    fn remove_moved(&mut self, id: QueueId) {
+        if let Some(moved) = self.levels.get(id)
+            && let Some(slots) = self.slots.get(&moved.shard)
+            && let Some(at) = slots.iter().position(|it| it.queue == id)
+        {
+            self.remove(moved.shard, at as u32);
         }
-        slots.resize(slots.len().max(at + 1), Slot::default());
-        let queue = Some(levels.id);
-        slots[at] = Slot { queue, vhost };
     }
 
     fn remove(&mut self, shard: ShardId, at: u32) {
@@ -137,12 +141,36 @@ impl LedQueues {
         let slot = slots.and_then(|it| it.get_mut(at as usize));
         let slot = slot.map(std::mem::take).unwrap_or_default();
         self.unresolved.remove(&(shard, at));
-        if let Some(levels) = slot.queue.and_then(|id| self.levels.get(id)) {
+        if slot.queue != QueueId(0)
+            && let Some(levels) = self.levels.remove(slot.queue)
+        {
             self.sums
-                .count(&levels, slot.vhost.as_ref(), u64::wrapping_sub);
-            self.levels.remove(levels.id);
+                .count(&levels, slot.vhost.as_deref(), u64::wrapping_sub);
         }
     }
+}
+
+fn slot_mut(all: &mut BTreeMap<ShardId, Vec<Slot>>, shard: ShardId, at: u32) -> &mut Slot {
+    let slots = all.entry(shard).or_default();
+    let at = at as usize;
+    if at >= slots.capacity() {
+        slots.reserve_exact(at + 1 + at / 8 - slots.len());
+    }
+    slots.resize(slots.len().max(at + 1), Slot::default());
+    &mut slots[at]
+}
+
+fn intern(names: &mut BTreeSet<VhostName>, name: Arc<str>) -> VhostName {
+    names.get(&name).cloned().unwrap_or_else(|| {
+        let name = Arc::new(name);
+        names.insert(Arc::clone(&name));
+        name
+    })
+}
+
+/// Whether the queue adds more than its consumers to the sums.
+fn has_contents(it: &QueueLevels) -> bool {
+    it.total() | it.bytes | it.blocks | it.head_timestamp | it.offset_lag != 0
 }
 
 /// A queue is idle while these values stay the same.
@@ -164,6 +192,14 @@ impl Sums {
         vhost: Option<&Arc<str>>,
         operation: impl Fn(u64, u64) -> u64,
     ) {
+        if !has_contents(levels) {
+            // Internal queues have no consumers, so the owner does not matter.
+            for gauge in [Gauge::Consumers, Gauge::Capacity] {
+                let sum = &mut self.gauges[gauge as usize];
+                *sum = operation(*sum, gauge.of(levels));
+            }
+            return;
+        }
         let count_lengths = |sum: &mut Lengths| {
             sum.ready = operation(sum.ready, levels.ready);
             sum.unacked = operation(sum.unacked, levels.unacked);
@@ -253,6 +289,26 @@ mod tests {
         }
         led.truncate(SHARD, 0);
         assert_eq!((led.levels.len(), led.sums), (0, Sums::default()));
+    }
+
+    #[test]
+    fn queue_is_looked_up_only_for_its_first_backlog_and_its_consumers_always_count() {
+        let mut led = LedQueues::default();
+        let lookups = std::cell::Cell::new(0);
+        for (ready, expected) in [(0, 0), (0, 0), (3, 1), (0, 1), (4, 1)] {
+            let levels = queue(0, 1, ready)
+                .1
+                .map(|it| QueueLevels { consumers: 2, ..it });
+            led.apply(SHARD, &(0, levels), 1, |id| {
+                lookups.update(|it| it + 1);
+                vhost(id)
+            });
+            let sums = [Gauge::Consumers, Gauge::Ready].map(|it| led.sums.totals().sum(it));
+            assert_eq!((lookups.get(), sums), (expected, [2, ready]));
+        }
+        led.truncate(SHARD, 0);
+        led.resolve(vhost);
+        assert_eq!((led.vhosts.len(), led.sums), (0, Sums::default()));
     }
 
     #[test]

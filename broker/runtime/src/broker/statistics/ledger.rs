@@ -33,6 +33,11 @@ use super::table::Table;
 const TARGETS_MAX: usize = 32;
 /// Entries that are checked for a deleted queue per period.
 const SWEEP_MIN: usize = 256;
+/// The number of queues whose deliveries are sorted together.
+const BUFFERED_MAX: usize = 30_000;
+
+/// The counts of one channel for one queue.
+type Deliveries = (QueueId, ProtocolLabel, Traffic);
 
 /// The report that a session's task sends on request, and when it ends.
 #[derive(Debug)]
@@ -88,11 +93,13 @@ pub(super) struct Ledger {
     pub(super) connections: ById<SessionId, Arc<Connection>>,
     /// The messages that the node's clients have received from each queue.
     pub(super) queues: Table<Traffic>,
-    /// The page at which the search for deleted queues continues.
-    sweep_page: usize,
+    /// The counts that wait for [`Self::enter_buffered`].
+    buffered: Vec<Deliveries>,
+    /// The id at which the search for deleted queues continues.
+    sweep_from: u64,
     /// The messages that each queue has discarded while this node was its leader.
     pub(super) discards: Table<QueueDiscards>,
-    discards_sweep_page: usize,
+    discards_sweep_from: u64,
     pub(super) exchanges: BTreeMap<(Arc<str>, ShortString), ExchangeCounts>,
     /// The traffic and bytes of each vhost.
     pub(super) vhosts: BTreeMap<Arc<str>, VhostTotals>,
@@ -214,21 +221,20 @@ impl Ledger {
         let of_protocol = &mut self.totals.by_protocol[protocol as usize];
         of_protocol.published += &all;
         of_protocol.sizes += &tally.sizes;
-        for (id, traffic) in tally.queues.into_entries() {
+        let queues = Vec::from_iter(tally.queues.into_entries());
+        for (later, (id, traffic)) in (0..queues.len()).rev().zip(queues) {
             all += &traffic;
-            let queue = topology.queue(id);
-            let kind = queue.map_or(QueueKind::Classic, |it| it.row.kind);
-            self.totals.delivered[kind as usize] += &traffic;
-            of_protocol.delivered[kind as usize] += &traffic;
-            if queue.is_none() {
-                continue;
-            }
-            let mut sum = self.queues.get(id).unwrap_or_default();
-            sum += &traffic;
-            self.queues.insert(id, &sum);
-            if let Some((_, channel)) = &mut channel {
+            if later >= TARGETS_MAX {
+                // The channel's later queues would evict this one from its targets.
+                self.buffered.push((id, protocol, traffic));
+            } else if self.enter_deliveries(&(id, protocol, traffic), topology)
+                && let Some((_, channel)) = &mut channel
+            {
                 add_target(channel, None, id, &traffic);
             }
+        }
+        if self.buffered.len() >= BUFFERED_MAX {
+            self.enter_buffered(topology);
         }
         if all == Traffic::default() {
             return;
@@ -242,6 +248,37 @@ impl Ledger {
             let key = Series::Channel(session, channel.incarnation).key();
             self.changes.connections.add_traffic(key, &all);
         }
+    }
+
+    /// Completes the entered reports. The queues of different connections are interleaved, so
+    /// sorting them turns random accesses to the topology and the table into sequential ones.
+    pub(super) fn enter_buffered(&mut self, topology: &Topology) {
+        let buffered = std::mem::take(&mut self.buffered);
+        let mut sorted = Vec::from_iter(buffered.iter().map(|it| (it.0, it)));
+        sorted.sort_unstable_by_key(|it| it.0);
+        for (_, deliveries) in sorted {
+            self.enter_deliveries(deliveries, topology);
+        }
+    }
+
+    /// Returns whether the queue exists.
+    fn enter_deliveries(
+        &mut self,
+        (id, protocol, traffic): &Deliveries,
+        topology: &Topology,
+    ) -> bool {
+        let found = topology.queue(*id).map(|it| it.row.kind);
+        let kind = found.unwrap_or(QueueKind::Classic) as usize;
+        self.totals.delivered[kind] += traffic;
+        self.totals.by_protocol[*protocol as usize].delivered[kind] += traffic;
+        if found.is_some() {
+            self.queues.update(*id, |before| {
+                let mut sum = before.unwrap_or_default();
+                sum += traffic;
+                sum
+            });
+        }
+        found.is_some()
     }
 
     /// Forgets deleted vhosts and exchanges.
@@ -262,10 +299,10 @@ impl Ledger {
         };
         let exists = |id| topology.queue(id).is_some();
         let rows = budget(self.queues.len());
-        self.queues.sweep(&mut self.sweep_page, rows, exists);
+        self.queues.sweep(&mut self.sweep_from, rows, exists);
         let rows = budget(self.discards.len());
         self.discards
-            .sweep(&mut self.discards_sweep_page, rows, exists);
+            .sweep(&mut self.discards_sweep_from, rows, exists);
         self.connections.shrink_to(2 * self.connections.len());
     }
 

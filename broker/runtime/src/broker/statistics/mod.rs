@@ -22,6 +22,7 @@ pub mod logins;
 mod peers;
 mod process;
 pub mod protocols;
+mod queue_changes;
 pub mod queue_index;
 pub(super) mod rejections;
 pub mod report;

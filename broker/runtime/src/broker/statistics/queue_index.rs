@@ -5,7 +5,7 @@
 //! - An index reflects exactly one state of its vhost.
 //! - An update copies only the changed queues, unless a list is still reading the previous index.
 //! - The index is updated even without requests, so the first page does not have to sort all names.
-//!   A very large vhost has an index only while its queues are being listed.
+//!   A large vhost has an index only while its queues are being listed.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::{Arc, Mutex};
@@ -25,7 +25,7 @@ const FEW: usize = 16;
 const LAG_EACH: Duration = Duration::from_micros(500);
 const LAG_MAX: Duration = Duration::from_secs(60);
 /// With more queues, an index is updated only on request, and is dropped if it stays unused.
-const UNREQUESTED_QUEUES_MAX: usize = 128 * 1024;
+const UNREQUESTED_QUEUES_MAX: usize = 10_000;
 const UNUSED_MAX: Duration = Duration::from_secs(120);
 
 /// A queue, with the fields that can be read without following its pointer.

@@ -18,6 +18,7 @@ use warren_protocol::{FieldTable, Table};
 use super::cache::Counted;
 pub use super::consumer_list::{Consumer, ConsumerList};
 use super::history::Frame;
+use super::queue_changes::QueueChanges;
 use super::{QueueDiscards, RequeueLoop, StuckConsumer, table};
 
 const CONNECTION_BYTES_USUAL_MAX: usize = 1024;
@@ -308,7 +309,7 @@ pub struct Queues {
     /// The discards that it has counted as a leader. `None` for a node before 0.4.0.
     pub discards: Option<table::Table<QueueDiscards>>,
     pub troubles: ConsumerTroubles,
-    pub changes: Arc<Frame>,
+    pub changes: Arc<QueueChanges>,
 }
 
 /// The consumers of a node that make no progress. All lists have a size limit.
@@ -380,7 +381,7 @@ impl Part for Queues {
     fn encode_beyond(&self, known: &Self, out: &mut Vec<u8>) {
         let known_discards = known.discards.clone().unwrap_or_default();
         let beyond = QueuesBeyond {
-            changes: Frame::clone(&self.changes),
+            changes: self.changes.frame().clone(),
             led: self.led.clone(),
             levels: self.levels.beyond(&known.levels),
             traffic: self.traffic.beyond(&known.traffic),
@@ -401,7 +402,7 @@ impl Part for Queues {
             troubles: beyond.troubles.unwrap_or_default(),
             levels: known.levels.with(&levels).ok_or(Unreadable::Table)?,
             traffic: known.traffic.with(&traffic).ok_or(Unreadable::Table)?,
-            changes: Arc::new(beyond.changes),
+            changes: Arc::new(QueueChanges::received(beyond.changes)),
         })
     }
 }

@@ -1,28 +1,29 @@
-//! A packed hash table of per-queue metrics, whose rows have the same format in memory and on the
+//! A packed table of per-queue metrics, whose rows have the same format in memory and on the
 //! wire (about 20 bytes per queue).
 //!
 //! Clones share their unchanged pages. A snapshot, and the delta between two snapshots, therefore
-//! read only the pages that have changed.
+//! read only the pages that have changed. Rows are in the order of their ids, in which queues are
+//! created and mostly collected, so neighbouring changes share a page.
 //!
 //! A row is a length byte followed by the queue id and the metrics as varints. Trailing zeros are
 //! omitted, and unknown metrics are ignored. In a delta, a row without metrics removes the queue.
 
-use std::hash::BuildHasher as _;
+use std::collections::BTreeMap;
 use std::marker::PhantomData;
 use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use foldhash::quality::FixedState;
-use prost::encoding::{decode_varint, encode_varint};
+use prost::encoding::decode_varint;
 use warren_broker_core::endpoint::counters::Traffic;
 use warren_broker_core::ids::{Holder, QueueId, SessionId};
 use warren_broker_core::shard::stats::{Attempts, QueueLevels};
 use warren_cluster_core::ids::ShardId;
 
-/// The table is rebuilt if the average number of rows per page leaves this range.
-const PAGE_ROWS: Range<usize> = 16..128;
-const PAGE_BUCKETS: usize = 32;
+/// A larger page is split. A lookup reads half a page.
+const PAGE_BYTES_MAX: usize = 768;
+/// A smaller page joins the previous one.
+const PAGE_BYTES_MIN: usize = PAGE_BYTES_MAX / 4;
 
 const FIGURES: usize = 18;
 pub(super) type Figures = [u64; FIGURES];
@@ -141,186 +142,188 @@ impl<'a> Row<'a> {
     }
 }
 
-fn write_row(out: &mut Vec<u8>, id: u64, figures: &[u64]) {
-    let start = out.len();
-    out.push(0);
-    encode_varint(id, out);
-    figures.iter().for_each(|it| encode_varint(*it, out));
-    out[start] = (out.len() - start - 1) as u8;
+type RowBuffer = [u8; 256];
+
+fn encode_row<'a>(buffer: &'a mut RowBuffer, id: u64, figures: &[u64]) -> &'a [u8] {
+    let mut len = 0;
+    for mut value in std::iter::once(id).chain(figures.iter().copied()) {
+        while value >= 0x80 {
+            len += 1;
+            buffer[len] = value as u8 | 0x80;
+            value >>= 7;
+        }
+        len += 1;
+        buffer[len] = value as u8;
+    }
+    buffer[0] = len as u8;
+    &buffer[..=len]
 }
 
-#[derive(Clone, Debug)]
-struct Page {
-    /// The offset of each bucket in `rows`, and the end of the last bucket.
-    starts: [u32; PAGE_BUCKETS + 1],
-    rows: Vec<u8>,
+/// The bytes of the queue's row in a page, or the empty range at which to insert it.
+fn find(page: &[u8], id: u64) -> Range<usize> {
+    let mut at = 0;
+    for row in Row::all(page).take_while(|it| it.id <= id) {
+        if row.id == id {
+            return at..at + row.whole.len();
+        }
+        at += row.whole.len();
+    }
+    at..at
 }
 
-impl Default for Page {
-    fn default() -> Self {
-        Self {
-            starts: [0; PAGE_BUCKETS + 1],
-            rows: Vec::new(),
-        }
+fn replace(page: &mut Vec<u8>, old: Range<usize>, row: &[u8]) {
+    let before = page.len();
+    let after = before + row.len() - old.len();
+    let end = old.start + row.len();
+    if after > page.capacity() {
+        page.reserve_exact(row.len() + before / 4);
     }
-}
-
-impl Page {
-    fn bucket(&self, bucket: usize) -> &[u8] {
-        &self.rows[self.starts[bucket] as usize..self.starts[bucket + 1] as usize]
+    if after != before {
+        page.resize(before.max(after), 0);
+        page.copy_within(old.end..before, end);
+        page.truncate(after);
     }
-
-    /// The bytes of the queue's row, or the empty range at which to insert it.
-    fn find(&self, bucket: usize, id: u64) -> Range<usize> {
-        let mut at = self.starts[bucket] as usize;
-        for row in Row::all(self.bucket(bucket)) {
-            if row.id == id {
-                return at..at + row.whole.len();
-            }
-            at += row.whole.len();
-        }
-        at..at
-    }
-
-    fn replace(&mut self, bucket: usize, old: Range<usize>, row: &[u8]) {
-        let (before, end) = (self.rows.len(), old.start + row.len());
-        let after = before + row.len() - old.len();
-        if after > self.rows.capacity() {
-            self.rows.reserve_exact(row.len() + before / 4);
-        }
-        if after != before {
-            self.rows.resize(before.max(after), 0);
-            self.rows.copy_within(old.end..before, end);
-            self.rows.truncate(after);
-            let (added, removed) = (row.len() as u32, old.len() as u32);
-            for start in &mut self.starts[bucket + 1..] {
-                *start = *start + added - removed;
-            }
-        }
-        self.rows[old.start..end].copy_from_slice(row);
-    }
+    page[old.start..end].copy_from_slice(row);
 }
 
 /// A queue whose metrics are all 0 has no row.
 #[derive(Clone, Debug, Default)]
 pub struct Table<T> {
-    /// Their number is 0 or a power of two.
-    pages: Arc<Vec<Arc<Page>>>,
+    /// Each page has the ids from its key up to the next one. The first key is 0.
+    pages: Arc<BTreeMap<u64, Arc<Vec<u8>>>>,
     len: usize,
     kind: PhantomData<T>,
 }
 
 impl<T: TableValue + Clone + Default> Table<T> {
-    /// The page and the bucket of a queue.
-    fn locate(&self, id: u64) -> (usize, usize) {
-        let hash = FixedState::default().hash_one(id) as usize;
-        let page = (hash / PAGE_BUCKETS) & self.pages.len().saturating_sub(1);
-        (page, hash % PAGE_BUCKETS)
-    }
-
     pub(crate) fn insert(&mut self, id: QueueId, value: &T) {
-        let figures = value.figures();
-        let Some(last) = figures.iter().rposition(|it| *it != 0) else {
-            return self.remove(id);
+        self.update(id, |_| value.clone());
+    }
+
+    /// Computes a queue's new value from its old one, with one lookup.
+    pub(super) fn update(&mut self, id: QueueId, change: impl FnOnce(Option<T>) -> T) {
+        let buffer = &mut [0; _];
+        self.set_row(id.0, |old| {
+            let figures = change(old.map(Row::read)).figures();
+            let last = figures.iter().rposition(|it| *it != 0);
+            last.map_or(&[], |last| encode_row(buffer, id.0, &figures[..=last]))
+        });
+    }
+
+    pub(super) fn remove(&mut self, id: QueueId) -> Option<T> {
+        let mut removed = None;
+        self.set_row(id.0, |old| {
+            removed = old.map(Row::read);
+            &[]
+        });
+        removed
+    }
+
+    /// An empty new row removes the queue.
+    fn set_row<'a>(&mut self, id: u64, change: impl FnOnce(Option<Row<'_>>) -> &'a [u8]) {
+        let pages = Arc::make_mut(&mut self.pages);
+        let (key, page) = match pages.range_mut(..=id).next_back() {
+            Some((key, page)) => (*key, page),
+            None => (0, pages.entry(0).or_default()),
         };
-        let mut row = Vec::with_capacity(u8::MAX.into());
-        write_row(&mut row, id.0, &figures[..=last]);
-        self.fit(self.len + 1);
-        self.set_row(id.0, &row);
-    }
-
-    pub(super) fn remove(&mut self, id: QueueId) {
-        self.fit(self.len);
-        self.set_row(id.0, &[]);
-    }
-
-    /// An empty `row` removes the queue. The table must have a page.
-    fn set_row(&mut self, id: u64, row: &[u8]) {
-        let (page, bucket) = self.locate(id);
-        let old = self.pages[page].find(bucket, id);
-        if self.pages[page].rows[old.clone()] != *row {
-            self.len = self.len + usize::from(old.start == old.end) - usize::from(row.is_empty());
-            Arc::make_mut(&mut Arc::make_mut(&mut self.pages)[page]).replace(bucket, old, row);
-        }
-    }
-
-    /// Rebuilds the table if it has too few or too many pages for this number of rows.
-    fn fit(&mut self, rows: usize) {
-        let pages = self.pages.len();
-        if rows < pages * PAGE_ROWS.end && (pages == 1 || rows >= pages * PAGE_ROWS.start) {
+        let old = find(page, id);
+        let row = change(Row::first(&page[old.clone()]));
+        if page[old.clone()] == *row {
             return;
         }
-        let pages = (rows / PAGE_ROWS.end + 1).next_power_of_two();
-        let old = std::mem::take(self);
-        self.pages = Arc::new((0..pages).map(|_| Arc::default()).collect());
-        old.rows().for_each(|row| self.set_row(row.id, row.whole));
+        self.len = self.len + usize::from(old.start == old.end) - usize::from(row.is_empty());
+        replace(Arc::make_mut(page), old, row);
+        if page.len() > PAGE_BYTES_MAX || (page.len() < PAGE_BYTES_MIN && key > 0) {
+            self.rebalance(key);
+        }
     }
 
-    fn row(&self, id: u64) -> Option<Row<'_>> {
-        let (page, bucket) = self.locate(id);
-        Row::all(self.pages.get(page)?.bucket(bucket)).find(|it| it.id == id)
-    }
-
-    fn rows(&self) -> impl Iterator<Item = Row<'_>> {
-        self.pages.iter().flat_map(|page| Row::all(&page.rows))
+    /// Merges a page that is too small into the previous one, and splits a page that is too large.
+    fn rebalance(&mut self, key: u64) {
+        let pages = Arc::make_mut(&mut self.pages);
+        let small = pages
+            .extract_if(key..=key, |_, it| it.len() < PAGE_BYTES_MIN)
+            .next();
+        let (_, page) = pages
+            .range_mut(..=key)
+            .next_back()
+            .expect("the first page stays");
+        let page = Arc::make_mut(page);
+        if let Some((_, rows)) = small {
+            page.extend_from_slice(&rows);
+        }
+        let middle = Row::all(page).nth(Row::all(page).count() / 2);
+        let middle = middle
+            .map(|it| it.id)
+            .filter(|_| page.len() > PAGE_BYTES_MAX);
+        let upper = middle.map(|id| (id, Arc::new(page.split_off(find(page, id).start))));
+        page.shrink_to_fit();
+        pages.extend(upper);
     }
 
     pub fn get(&self, id: QueueId) -> Option<T> {
-        self.row(id.0).map(Row::read)
+        let (_, page) = self.pages.range(..=id.0).next_back()?;
+        Row::first(&page[find(page, id.0)]).map(Row::read)
     }
 
     pub(crate) fn len(&self) -> usize {
         self.len
     }
 
-    /// In no particular order.
+    /// In the order of their ids.
     pub fn iter(&self) -> impl Iterator<Item = (QueueId, T)> {
-        self.rows().map(|row| (QueueId(row.id), row.read()))
+        let rows = self.pages.values().flat_map(|page| Row::all(page));
+        rows.map(|row| (QueueId(row.id), row.read()))
     }
 
-    /// Removes unwanted queues, starting at page `next`, which it advances. It stops at the end of
-    /// the page in which it has kept `budget` rows, or after a full cycle.
+    /// Removes unwanted queues, starting near the id `next`, which it advances. It stops at the end
+    /// of the page in which it has kept `budget` rows, or after a full cycle.
     pub(super) fn sweep(
         &mut self,
-        next: &mut usize,
+        next: &mut u64,
         mut budget: usize,
         keep: impl Fn(QueueId) -> bool,
     ) {
-        for _ in 0..self.pages.len() {
+        let pages = Arc::clone(&self.pages);
+        for (key, page) in pages.range(*next..).chain(pages.range(..*next)) {
+            *next = *key;
             if budget == 0 {
                 break;
             }
-            let page = Arc::clone(&self.pages[*next % self.pages.len()]);
-            *next = next.wrapping_add(1);
-            for row in Row::all(&page.rows) {
+            for row in Row::all(page) {
                 match keep(QueueId(row.id)) {
                     true => budget = budget.saturating_sub(1),
-                    false => self.set_row(row.id, &[]),
+                    false => self.set_row(row.id, |_| &[]),
                 }
             }
         }
-        self.fit(self.len);
     }
 
-    /// The rows that are missing or different in `known`, each with its row there.
-    fn rows_unlike<'a>(
-        &'a self,
-        known: &'a Self,
-    ) -> impl Iterator<Item = (Row<'a>, Option<Row<'a>>)> {
-        let pages = self.pages.iter().enumerate();
-        let pairs = pages.map(move |(at, page)| (page, known.pages.get(at)));
-        let pairs = pairs.filter(|(page, other)| other.is_none_or(|it| !Arc::ptr_eq(page, it)));
-        let buckets = pairs.flat_map(|(page, other)| {
-            let differs =
-                move |at: &usize| other.is_none_or(|it| it.bucket(*at) != page.bucket(*at));
-            (0..PAGE_BUCKETS)
-                .filter(differs)
-                .map(move |at| page.bucket(at))
-        });
-        let rows = buckets
-            .flat_map(Row::all)
-            .map(move |it| (it, known.row(it.id)));
-        rows.filter(|(row, other)| other.is_none_or(|it| it.whole != row.whole))
+    /// The rows that differ, as they are in `known` and in this table. Shared pages are not read.
+    fn differences<'a>(&'a self, known: &'a Self) -> impl Iterator<Item = [Option<Row<'a>>; 2]> {
+        let mut pages = [known, self].map(|it| it.pages.values());
+        let mut unread: [&[u8]; 2] = [&[]; 2];
+        std::iter::from_fn(move || {
+            loop {
+                for (unread, pages) in unread.iter_mut().zip(&mut pages) {
+                    if unread.is_empty() {
+                        *unread = pages.find(|it| !it.is_empty()).map_or(&[], |it| it);
+                    }
+                }
+                if !unread[0].is_empty() && std::ptr::eq(unread[0], unread[1]) {
+                    unread = [&[]; 2];
+                    continue;
+                }
+                let rows = unread.map(Row::first);
+                let id = rows.iter().flatten().map(|it| it.id).min()?;
+                let rows = rows.map(|row| row.filter(|it| it.id == id));
+                let [old, new] = rows.map(|row| row.map_or(&[][..], |it| it.whole));
+                unread = [&unread[0][old.len()..], &unread[1][new.len()..]];
+                if old != new {
+                    return Some(rows);
+                }
+            }
+        })
     }
 
     /// The queues that are new or have changed since `known`, with their old and new values.
@@ -328,46 +331,41 @@ impl<T: TableValue + Clone + Default> Table<T> {
         &'a self,
         known: &'a Self,
     ) -> impl Iterator<Item = (QueueId, Option<T>, T)> {
-        let rows = self.rows_unlike(known);
-        rows.map(|(row, old)| (QueueId(row.id), old.map(Row::read), row.read()))
+        let rows = self.differences(known);
+        rows.filter_map(|[old, new]| Some((QueueId(new?.id), old.map(Row::read), new?.read())))
     }
 
     /// The delta that turns `known` into this table.
     pub(super) fn beyond(&self, known: &Self) -> Bytes {
         let mut out = Vec::new();
-        for (row, _) in self.rows_unlike(known) {
-            out.extend_from_slice(row.whole);
-        }
-        for (gone, _) in known.rows_unlike(self).filter(|(_, now)| now.is_none()) {
-            write_row(&mut out, gone.id, &[]);
+        for [old, new] in self.differences(known) {
+            if let Some(row) = new {
+                out.extend_from_slice(row.whole);
+            } else if let Some(removed) = old {
+                out.extend_from_slice(encode_row(&mut [0; _], removed.id, &[]));
+            }
         }
         out.into()
     }
 
     /// This table with a delta applied. `None` if a row of the delta is truncated.
     pub(super) fn with(&self, delta: &[u8]) -> Option<Self> {
-        let (mut table, mut bytes) = (self.clone(), 0);
-        let rows = Row::all(delta).count();
+        let mut table = self.clone();
+        let mut bytes = 0;
         for row in Row::all(delta) {
-            table.fit(rows.max(table.len + 1));
-            table.set_row(
-                row.id,
-                if row.figures.is_empty() {
-                    &[]
-                } else {
-                    row.whole
-                },
-            );
+            table.set_row(row.id, |_| match row.figures {
+                [] => &[],
+                _ => row.whole,
+            });
             bytes += row.whole.len();
         }
-        table.fit(table.len);
         (bytes == delta.len()).then_some(table)
     }
 }
 
 impl<T: TableValue + Clone + Default> PartialEq for Table<T> {
     fn eq(&self, other: &Self) -> bool {
-        self.len() == other.len() && self.rows_unlike(other).next().is_none()
+        self.len() == other.len() && self.differences(other).next().is_none()
     }
 }
 
@@ -382,8 +380,6 @@ impl<T: TableValue + Clone + Default> Table<T> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use warren_broker_core::endpoint::counters::Count;
 
     use super::*;
@@ -455,8 +451,8 @@ mod tests {
 
     #[test]
     fn metrics_of_a_later_version_are_ignored_and_truncated_rows_refused() {
-        let (empty, mut rows) = (Table::<Traffic>::default(), Vec::new());
-        write_row(&mut rows, 300, &[1; Traffic::COUNTS + 2]);
+        let empty = Table::<Traffic>::default();
+        let rows = encode_row(&mut [0; _], 300, &[1; Traffic::COUNTS + 2]).to_vec();
         let table = empty.with(&rows).expect("is read");
         assert_eq!(table.get(QueueId(300)), Some(Traffic([1; Traffic::COUNTS])));
         for end in 1..rows.len() {
@@ -473,7 +469,10 @@ mod tests {
         let mut follower = Table::<Traffic>::default();
         for (round, live) in (1_u64..).zip([10_u64, 3000, 2900, 40, 0, 700]) {
             let (snapshot, before) = (table.clone(), model.clone());
-            for id in (0..live).filter(|id| id % 7 != round) {
+            for id in (0..live)
+                .map(|it| it * 1009 % live)
+                .filter(|id| id % 7 != round)
+            {
                 let count = (id + 1) << (round * id % 40);
                 table.insert(QueueId(id), &Traffic::of(Count::Ack, count));
                 model.insert(id, count);
@@ -485,8 +484,22 @@ mod tests {
                 let rows = table.iter().map(|(id, it)| (id.0, it[Count::Ack]));
                 assert_eq!((table.len(), &rows.collect()), (model.len(), model));
             }
-            assert!(table.pages.len() <= 1 + model.len() / PAGE_ROWS.start);
+            let mut sizes = table.pages.values().skip(1).map(|it| it.len());
+            assert!(sizes.all(|it| (PAGE_BYTES_MIN..=PAGE_BYTES_MAX).contains(&it)));
         }
+    }
+
+    #[test]
+    fn new_queues_copy_only_the_last_page_of_the_older_ones() {
+        let before = acks(&(0..10_000).map(|id| (id, 1)).collect());
+        let mut table = before.clone();
+        (10_000..11_000).for_each(|id| table.insert(QueueId(id), &Traffic::of(Count::Ack, 1)));
+        let copied = before
+            .pages
+            .values()
+            .filter(|it| Arc::strong_count(it) == 1);
+        assert_eq!(copied.count(), 1);
+        assert_eq!(table.changes_since(&before).count(), 1000);
     }
 
     #[test]
@@ -495,7 +508,7 @@ mod tests {
         let mut table = before.clone();
         table.insert(QueueId(5), &Traffic::of(Count::Ack, 1));
         table.insert(QueueId(6), &Traffic::of(Count::Ack, 2));
-        let pages = table.pages.iter().zip(before.pages.iter());
+        let pages = table.pages.values().zip(before.pages.values());
         assert_eq!(pages.filter(|(a, b)| !Arc::ptr_eq(a, b)).count(), 1);
         assert_eq!(table.changes_since(&before).count(), 1);
     }

@@ -20,6 +20,7 @@ use super::peers::Subject;
 use super::report::{
     ById, Channel, Connection, Connections, Consumer, Queues, Summary, VhostTotals,
 };
+use crate::background;
 use crate::broker::Broker;
 
 /// How long a caller waits for new snapshots after a leadership has moved.
@@ -169,6 +170,11 @@ impl Broker {
     async fn fill(self: Arc<Self>, mut node: NodeView, parts: ViewScope) -> NodeView {
         if node.id == self.home().node {
             let snapshot = self.snapshot().await;
+            if parts.queues && !snapshot.queues.changes.has_frame() {
+                let changes = Arc::clone(&snapshot.queues.changes);
+                // This must not block a connection's thread. It fails only if the node is stopping.
+                _ = background::spawn(move || _ = changes.frame()).await;
+            }
             node.summary = Some(Arc::clone(&snapshot.summary));
             node.queues = parts.queues.then(|| Arc::clone(&snapshot.queues));
             node.connections = parts.connections.then(|| Arc::clone(&snapshot.connections));
@@ -433,7 +439,7 @@ impl NodeView {
     fn frame(&self, subject: Subject) -> Option<&Frame> {
         Some(match subject {
             Subject::Totals => &self.summary.as_ref()?.changes,
-            Subject::Queues => &self.queues.as_ref()?.changes,
+            Subject::Queues => self.queues.as_ref()?.changes.frame(),
             Subject::Connections => &self.connections.as_ref()?.changes,
         })
     }

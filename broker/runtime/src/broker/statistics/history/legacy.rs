@@ -37,12 +37,16 @@ struct Response {
 pub(super) struct RecentFrames([VecDeque<Arc<Frame>>; 3]);
 
 impl RecentFrames {
-    pub(super) fn record(&mut self, cluster_version: u32, frames: [&Frame; 3]) {
+    pub(super) fn record<'a>(
+        &mut self,
+        cluster_version: u32,
+        frames: impl FnOnce() -> [&'a Frame; 3],
+    ) {
         if cluster_version >= ARCHIVES_SINCE {
             *self = Self::default();
             return;
         }
-        for (kept, frame) in self.0.iter_mut().zip(frames) {
+        for (kept, frame) in self.0.iter_mut().zip(frames()) {
             // The clock may have been set back.
             kept.retain(|it| it.end <= frame.end && frame.end - it.end <= KEPT_MILLIS);
             if !frame.changes.is_empty() {
@@ -83,7 +87,8 @@ mod tests {
         let (mut recent, empty) = (RecentFrames::default(), Frame::default());
         for end in [5000, 10_000, 15_000] {
             let changes = (0..CHANGES_MAX as u64 / 2).map(|key| (Key(key), Figure::READY, 1));
-            recent.record(3, [&empty, &Frame::new(end, 5000, changes), &empty]);
+            let frame = Frame::new(end, 5000, changes);
+            recent.record(3, || [&empty, &frame, &empty]);
         }
         let served = |recent: &RecentFrames, subject: u32, age_millis: u64| {
             let request = Request {
@@ -99,7 +104,7 @@ mod tests {
         assert_eq!(all, Some(vec![(10_000, 1), (15_000, 1)]));
         assert_eq!(served(&recent, 1, 5000), Some(vec![(15_000, 1)]));
         assert_eq!(served(&recent, 3, 5000), None);
-        recent.record(ARCHIVES_SINCE, [&empty; 3]);
+        recent.record(ARCHIVES_SINCE, || [&empty; 3]);
         assert_eq!(served(&recent, 1, 5000), Some(vec![]));
     }
 }

@@ -290,7 +290,7 @@ impl Broker {
                 });
             }
             let frame = &*snapshot.connections.changes;
-            let frames = [&summary.changes, &*snapshot.queues.changes, frame];
+            let frames = || [&summary.changes, snapshot.queues.changes.frame(), frame];
             lock(&broker.statistics.recorder.legacy).record(topology.cluster_version(), frames);
             let seen = Observation {
                 increments: frame.changes.iter().collect(),

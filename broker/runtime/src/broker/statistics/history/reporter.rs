@@ -16,7 +16,7 @@ use warren_broker_core::topology::Topology;
 use warren_cluster_core::ids::{NodeId, ShardId};
 
 use super::store::Levels;
-use super::{Change, Figure, Series};
+use super::{Change, Figure, Key, Series};
 use crate::broker::statistics::report::{Queues, Summary};
 
 /// The maximum number of queues whose levels the whole cluster reports in a period. A cluster with
@@ -151,8 +151,8 @@ impl Reporter {
             values: vec![it.ready, it.unacked, it.dead],
         });
         let vhosts = vhosts.filter(|it| it.values.iter().any(|value| *value > 0));
-        let counts = queues.changes.changes.iter().copied();
-        let counts = counts.filter(|it| !QUEUE_LEVELS.contains(&Figure(it.figure)));
+        let counts = queues.changes.traffic();
+        let counts = counts.map(|(Key(key), Figure(figure), by)| Change { key, figure, by });
         Some(PeriodReport {
             end,
             started: self.started,
