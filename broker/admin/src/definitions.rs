@@ -15,7 +15,7 @@ use tonic::{Request, Response, Status, Streaming};
 use warren_broker_core::definitions::mqtt::is_group_exchange;
 use warren_broker_core::interchange::diff::{Change, Difference, diff, give_types};
 use warren_broker_core::interchange::{
-    Definitions, ObjectKind, Scope, Section, SessionExpiries, parse,
+    Definitions, ObjectKind, Origin, Scope, Section, SessionExpiries, parse,
 };
 use warren_broker_core::topology::{Exchange, Topology};
 use warren_cluster::task::{spawn, spawn_blocking};
@@ -26,7 +26,6 @@ use warren_api::admin_v1 as proto;
 use warren_api::admin_v1::definitions_server::Definitions as Served;
 use warren_api::admin_v1::{diff_request, export_response, import_request};
 use warren_runtime::audit::{self, Event};
-use warren_runtime::backup::{Origin, mark_sessions_in_use};
 use warren_runtime::broker::Broker;
 use warren_runtime::definitions::export;
 use warren_runtime::exclusive_job::{ExclusiveJob, Held};
@@ -155,9 +154,7 @@ impl Served for Service {
             let checked = definitions.check();
             checked.map_err(|error| Status::invalid_argument(error.to_string()))?;
         }
-        if options.keep_sessions_in_use {
-            mark_sessions_in_use(&self.broker, &mut definitions, Origin::OldCluster).await;
-        }
+        definitions.origin = options.keep_sessions_in_use.then_some(Origin::OldCluster);
         tracing::info!(
             objects = definitions.len(),
             dry_run = options.dry_run,

@@ -8,6 +8,8 @@
 //! - From then on the import runs to completion while there is a majority, even if the caller
 //!   disconnects.
 
+mod sessions_in_use;
+
 use std::collections::{BTreeSet, VecDeque};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -20,10 +22,12 @@ use warren_broker_core::interchange::plan::{
     Action, Blocked, Entry, Links, Plan, PlanOptions, Planned, Unit, plan,
 };
 use warren_broker_core::interchange::{Definitions, FILE_BYTES_MAX, ObjectKind};
+use warren_broker_core::topology::Topology;
 use warren_broker_core::topology::object_limits::NewObjects;
 use warren_cluster::task::{BoxFuture, spawn_blocking};
 use warren_cluster_core::rows::{Committed, Write};
 
+pub use self::sessions_in_use::SessionsInUse;
 use crate::audit::{self, Event};
 use crate::broker::operations::{Undecided, decided};
 use crate::broker::{Broker, random};
@@ -147,18 +151,26 @@ async fn import_and_record(
 async fn plan_and_commit(
     permit: BoxFuture<'_, Result<(), Status>>,
     broker: &Arc<Broker>,
-    definitions: Arc<Definitions>,
+    mut definitions: Arc<Definitions>,
     options: ImportOptions,
     listener: &Listener,
 ) -> Result<Outcome, ImportError> {
+    let mut sessions = SessionsInUse::default();
     let mut first: Option<Outcome> = None;
     let mut permit = Some(permit);
     for _ in 0..TRIES {
-        let plan = planned(broker, Arc::clone(&definitions), options).await?;
+        // A later topology could lack a subscription whose client the search has not seen.
+        let topology = Arc::clone(&broker.topology());
+        if definitions.origin.is_some() {
+            sessions.mark(broker, Arc::make_mut(&mut definitions)).await;
+        }
+        let plan = planned(broker, topology, Arc::clone(&definitions), options).await?;
         check_object_limits(broker, &plan)?;
         let begins = first.is_none();
         let outcome = first.get_or_insert_with(|| counted(&plan, options));
         outcome.blocked.clone_from(&plan.blocked);
+        let mut later_notes = plan.notes.lines();
+        later_notes.retain(|it| !outcome.notes.contains(it));
         let (entries, transactions) = (plan.entries, plan.transactions);
         let has_listener = report_entries(entries, begins, listener).await;
         if begins && !has_listener {
@@ -168,7 +180,10 @@ async fn plan_and_commit(
             // Uploading the file may have taken hours, and reporting the entries minutes.
             permit.await.map_err(ImportError::NotAllowed)?;
         }
-        if options.dry_run || commit(broker, transactions, listener).await? {
+        if options.dry_run || commit(broker, transactions, &mut sessions, listener).await? {
+            outcome.created = outcome.created.saturating_sub(sessions.withdrawn());
+            outcome.notes.extend(later_notes);
+            outcome.notes.extend(sessions.notes().lines());
             return first.ok_or(ImportError::Contended);
         }
         tracing::info!("the import conflicted with a concurrent change; retrying");
@@ -178,10 +193,10 @@ async fn plan_and_commit(
 
 async fn planned(
     broker: &Arc<Broker>,
+    topology: Arc<Topology>,
     definitions: Arc<Definitions>,
     options: ImportOptions,
 ) -> Result<Plan, ImportError> {
-    let topology = Arc::clone(&broker.topology());
     let broker = Arc::clone(broker);
     let planned = spawn_blocking(move || {
         let options = PlanOptions {
@@ -293,6 +308,7 @@ struct InFlight<'a> {
 pub async fn commit(
     broker: &Arc<Broker>,
     transactions: Vec<Planned>,
+    sessions: &mut SessionsInUse,
     listener: &Listener,
 ) -> Result<bool, ImportError> {
     let mut flight = InFlight {
@@ -302,7 +318,7 @@ pub async fn commit(
         listener,
     };
     let mut before: Option<(Unit, bool)> = None;
-    for planned in transactions {
+    for mut planned in transactions {
         let alone = must_run_alone(&planned);
         let is_independent =
             |(unit, was_alone): &(Unit, bool)| !alone && !was_alone && *unit == planned.unit;
@@ -313,6 +329,13 @@ pub async fn commit(
         };
         if !flight.drain_to(limit).await? {
             return Ok(false);
+        }
+        if let Unit::Vhost(vhost) = &planned.unit
+            && !sessions
+                .withdraw(broker, vhost, &mut planned.transaction)
+                .await
+        {
+            return flight.drain_to(0).await.map(|_| false);
         }
         before = Some((planned.unit, alone));
         // Applying a large transaction blocks this thread for a long time.

@@ -150,8 +150,7 @@ impl StompSession {
             .as_ref()
             .filter(|_| !self.client.has_deferred())
         {
-            let received = partial.bytes.len() - partial.head_bytes;
-            let end = stomp::body_end(input, partial.content_length.map(|it| it - received))?;
+            let end = stomp::body_end(input, partial.missing_bytes())?;
             let head = Head::parse(&partial.bytes, self.version)?;
             return Ok(match (end, head) {
                 (None, _) => Ahead::Incomplete,
@@ -260,7 +259,7 @@ impl StompSession {
         cx: &mut StepContext<'_, '_>,
     ) -> Result<usize, Error> {
         let received = partial.bytes.len() - partial.head_bytes;
-        let end = stomp::body_end(input, partial.content_length.map(|it| it - received))?;
+        let end = stomp::body_end(input, partial.missing_bytes())?;
         let piece = &input[..end.unwrap_or(input.len())];
         self.check_size(partial.head_bytes, received + piece.len())?;
         self.collect(&mut partial, piece, cx)?;

@@ -47,7 +47,7 @@ pub(super) use export::touches_internal;
 pub use export::{ExportOptions, Exported, NoSuchVhost, Scope, export, export_with_sessions};
 pub use notes::Notes;
 pub use parse::parse;
-pub use sessions::SessionExpiries;
+pub use sessions::{Origin, SessionExpiries, skipped_subscriptions_note};
 pub use values::to_text as arguments_text;
 pub use values::{integer_from_json, normalized, parameter_to_json};
 
@@ -142,6 +142,8 @@ pub struct Definitions {
     pub vhost: Option<String>,
     /// Whether Warren wrote the file.
     pub is_own: bool,
+    /// If this is set, an import keeps the later changes of MQTT clients. No file has it.
+    pub origin: Option<Origin>,
     /// The sections that the file contains, including empty ones.
     pub sections: BTreeSet<Section>,
     /// The sections with unreadable items. It is unknown which objects such a section lacks.

@@ -1,10 +1,11 @@
-//! The expiry of MQTT sessions in definitions files (decision 0162).
+//! MQTT sessions in definitions files (decisions 0160 and 0162).
 //!
 //! As in RabbitMQ, a file has a session's expiry as the `x-expires` of its queue. The client can
 //! change it at each CONNECT, so imports and comparisons ignore it for an existing queue.
 
 use std::collections::BTreeMap;
 
+use warren_cluster_core::ids::Time;
 use warren_protocol::FieldTable;
 
 use crate::definitions::arguments::EXPIRY_MS_MAX;
@@ -15,6 +16,24 @@ const EXPIRES: &str = "x-expires";
 
 /// The expiry interval of each session in seconds, by its queue.
 pub type SessionExpiries = BTreeMap<QueueId, u32>;
+
+/// The source of definitions that MQTT clients may have changed since they were written.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Origin {
+    /// The cluster that the clients are leaving.
+    OldCluster,
+    /// A backup of this time. It restores a missing queue with all its subscriptions, because the
+    /// queue's messages may follow.
+    Backup(Time),
+}
+
+#[must_use]
+pub fn skipped_subscriptions_note(count: usize, vhost: &str) -> String {
+    format!(
+        "skipped {count} MQTT subscriptions in vhost '{vhost}', because their clients have been \
+         connected since and may have ended them; `--resubscribe` adds them"
+    )
+}
 
 /// Replaces `x-expires`. An interval that this argument cannot express counts as unlimited.
 pub(super) fn with_expiry(mut arguments: FieldTable, seconds: u32) -> FieldTable {

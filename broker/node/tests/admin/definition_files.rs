@@ -249,7 +249,8 @@ async fn import_is_planned_again_after_a_concurrent_change() {
     node.import(part, PLAIN).await.expect("imports");
     let (listener, mut steps) = mpsc::channel(8);
     let heard = tokio::spawn(async move { while steps.recv().await.is_some() {} });
-    let committed = import::commit(&node.broker, stale.transactions, &listener).await;
+    let sessions = &mut import::SessionsInUse::default();
+    let committed = import::commit(&node.broker, stale.transactions, sessions, &listener).await;
     assert!(matches!(committed, Ok(false)), "the vhost is there already");
     let options = ImportOptions::default();
     let permit = Box::pin(std::future::ready(Ok(())));

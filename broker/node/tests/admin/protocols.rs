@@ -1,5 +1,7 @@
 //! Tests the listeners of MQTT and STOMP with raw sockets.
 
+mod imports;
+
 use std::net::SocketAddr;
 use std::sync::Arc;
 

@@ -2,12 +2,12 @@
 
 use warren_broker_core::definitions::links::{Component, Shovel, ShovelSource, Upstream};
 use warren_broker_core::interchange::plan::{Links, brokers, federates};
-use warren_broker_core::interchange::{Definitions, Notes, parse};
+use warren_broker_core::interchange::{Definitions, Notes, Origin, parse};
 use warren_broker_core::printable::printable;
 use warren_cluster::task::BoxFuture;
 use warren_cluster_core::ids::Time;
 
-use super::{Backups, Error, Origin, Selection, link_states, mark_sessions_in_use, peers};
+use super::{Backups, Error, Selection, link_states, peers};
 use crate::background;
 use crate::import::ImportOptions;
 
@@ -38,8 +38,7 @@ pub fn definitions_to_restore<'a>(
         let all = all.map_err(|error| Error::damaged(name, error.to_string()))?;
         let mut selected = selection.apply(all, options.prune, &backups.broker.topology())?;
         if !resubscribe && selection.queue.is_none() && options.links != Links::Only {
-            let origin = Origin::Backup(Time(info.created_ms));
-            mark_sessions_in_use(&backups.broker, &mut selected, origin).await;
+            selected.origin = Some(Origin::Backup(Time(info.created_ms)));
         }
         // These notes come first, because the list has a limit.
         let (mut notes, cluster) = (Notes::default(), backups.broker.cluster_name());

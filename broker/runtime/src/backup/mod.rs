@@ -19,7 +19,6 @@ pub mod peers;
 mod read;
 mod schedule;
 mod selection;
-mod sessions_in_use;
 mod stamp;
 mod write;
 
@@ -37,7 +36,6 @@ pub use self::manifest::Messages;
 use self::messages::Saving;
 pub use self::messages::import_retained;
 pub use self::selection::Selection;
-pub use self::sessions_in_use::{Origin, mark_sessions_in_use};
 use crate::broker::Broker;
 use crate::broker::backup_state::BackupState;
 pub use crate::broker::backup_state::{Status, overdue_hours};

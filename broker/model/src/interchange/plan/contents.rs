@@ -421,11 +421,8 @@ impl VhostImport<'_> {
             unit.notes.push(note);
         }
         if of_sessions > 0 {
-            unit.notes.push(format!(
-                "skipped {of_sessions} MQTT subscriptions in vhost '{}', because their clients \
-                 have been connected since and may have ended them; `--resubscribe` adds them",
-                self.name
-            ));
+            let note = sessions::skipped_subscriptions_note(of_sessions, self.name);
+            unit.notes.push(note);
         }
     }
 

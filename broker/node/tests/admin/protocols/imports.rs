@@ -1,0 +1,69 @@
+//! Tests MQTT clients that connect between the plan of an import and its commit.
+
+use tokio::sync::mpsc;
+use warren_broker_core::definitions::mqtt::DEVICES_SINCE;
+use warren_broker_core::interchange::{Origin, parse};
+use warren_runtime::import::{ImportOptions, import};
+
+use super::*;
+
+const RESUME_A: &[u8] = b"\x10\x0d\0\x04MQTT\x04\0\0\0\0\x01a";
+const SUBSCRIBE: &[u8] = b"\x82\x06\0\x01\0\x01t\x01";
+const UNSUBSCRIBE: &[u8] = b"\xa2\x05\0\x02\0\x01t";
+const UNSUBACK: &[u8] = b"\xb0\x02\0\x02";
+const QUEUES: [&str; 2] = ["mqtt-subscription-aqos1", "mqtt-subscription-bqos1"];
+
+/// Imports both sessions from an old cluster, and returns the notes.
+async fn migrate(
+    node: &Node,
+    subscribed: &[&str],
+    before_commit: impl Future<Output = ()> + Send,
+) -> Vec<String> {
+    let queues = QUEUES.map(|name| {
+        serde_json::json!({
+            "vhost": "/", "name": name, "durable": true, "arguments": { "x-mqtt": true },
+        })
+    });
+    let bindings = Vec::from_iter(subscribed.iter().map(|name| {
+        serde_json::json!({
+            "vhost": "/", "source": "amq.topic", "destination": name,
+            "destination_type": "queue", "routing_key": "t",
+        })
+    }));
+    let file = serde_json::json!({ "queues": queues, "bindings": bindings });
+    let mut file = parse(file.to_string().as_bytes(), None).expect("parses");
+    file.origin = Some(Origin::OldCluster);
+    let permit = Box::pin(async {
+        before_commit.await;
+        Ok(())
+    });
+    let (listener, _steps) = mpsc::channel(64);
+    let options = ImportOptions::default();
+    let outcome = import(permit, &node.broker, Arc::new(file), options, &listener).await;
+    outcome.expect("imports").notes
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn subscription_that_ends_between_plan_and_commit_does_not_return() {
+    for has_queues in [false, true] {
+        let (node, address) = start(Mqtt, &[]).await;
+        let is_upgraded = async || node.broker.topology().cluster_version() >= DEVICES_SINCE;
+        eventually("the cluster has its version", is_upgraded).await;
+        if has_queues {
+            migrate(&node, &[], async {}).await;
+        }
+        let unsubscribe = async {
+            let packets = [RESUME_A, SUBSCRIBE, UNSUBSCRIBE].concat();
+            let mut device = Socket::open(address, &packets).await;
+            device.read_until(UNSUBACK).await;
+        };
+        let notes = migrate(&node, &QUEUES, unsubscribe).await;
+        let is_reported = notes.iter().any(|it| it.starts_with("skipped 1 MQTT"));
+        assert!(is_reported, "{notes:?}");
+        let exported = parse(&node.export("").await, None).expect("parses");
+        let bindings = exported.contents["/"].bindings.values();
+        let bound = Vec::from_iter(bindings.map(|it| &*it.destination));
+        assert_eq!(bound, [QUEUES[1]]);
+        stop(node).await;
+    }
+}

@@ -1,0 +1,176 @@
+//! Finds the sessions that an import of older definitions must leave to their clients.
+//!
+//! An UNSUBSCRIBE leaves no trace. Any contact since the definitions were written therefore counts,
+//! because a client never notices a subscription that an import has added or removed.
+//!
+//! Invariant: a binding is submitted only if its session was unused both after the plan's topology
+//! was taken and immediately before the binding's transaction.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use warren_broker_core::definitions::mqtt::{
+    DEVICES_SINCE, SHARED_PREFIX, StoreName, addressed_client, is_session_name,
+};
+use warren_broker_core::definitions::{BindingKey, DestinationKind, kind};
+use warren_broker_core::interchange::{Definitions, Notes, Origin, skipped_subscriptions_note};
+use warren_broker_core::shard::mqtt::{LISTED_MAX, MqttReply, MqttRequest, Query, SessionSummary};
+use warren_broker_core::topology::Vhost;
+use warren_cluster_core::ids::ShardId;
+use warren_cluster_core::rows::{Transaction, Write};
+
+use crate::broker::Broker;
+
+/// The queue names that are examined without a yield.
+const BATCH_NAMES: usize = 8 * LISTED_MAX;
+const UNPROTECTED: &str = "the definitions may undo later subscription changes of MQTT clients";
+
+/// Protects sessions during one import. A restore must also work without some shards, so the
+/// sessions of a shard that does not respond get the subscriptions of the file, with a note.
+#[derive(Default)]
+pub struct SessionsInUse {
+    /// `None` if the file is applied as written.
+    origin: Option<Origin>,
+    silent_shards: BTreeSet<ShardId>,
+    /// The number of bindings that were removed from the current plan, by vhost.
+    withdrawn: BTreeMap<String, usize>,
+}
+
+impl SessionsInUse {
+    /// Fills each vhost's `sessions_in_use` for a new plan, whose topology is already taken.
+    pub(super) async fn mark(&mut self, broker: &Broker, definitions: &mut Definitions) {
+        if broker.topology().cluster_version() < DEVICES_SINCE {
+            let contents = definitions.contents.values();
+            let mut names = contents.flat_map(|it| it.queues.keys());
+            if names.any(|it| is_session_name(it.as_bytes())) {
+                let note = format!("not all nodes run version 0.5, so {UNPROTECTED}");
+                definitions.notes.push(note);
+            }
+            return;
+        }
+        self.origin = definitions.origin;
+        self.withdrawn.clear();
+        for (name, contents) in &mut definitions.contents {
+            let Some(vhost) = broker.topology().vhost(name).cloned() else {
+                continue;
+            };
+            let names = Vec::from_iter(contents.queues.keys().map(String::as_str));
+            contents.sessions_in_use = self.find(broker, &vhost, &names).await;
+        }
+    }
+
+    /// Removes the new subscriptions of clients that have connected since the plan. A new plan
+    /// would do that too, but would never succeed while a fleet is connecting.
+    ///
+    /// Returns false if a new plan is needed anyway, because a group could be left without members.
+    pub(super) async fn withdraw(
+        &mut self,
+        broker: &Broker,
+        vhost: &str,
+        transaction: &mut Transaction,
+    ) -> bool {
+        let present = broker.topology().vhost(vhost).cloned();
+        let Some(present) = present.filter(|_| self.origin.is_some()) else {
+            return true;
+        };
+        let subscriptions = transaction.writes.iter().filter_map(new_subscription);
+        let mut names = Vec::from_iter(subscriptions.map(|it| it.queue));
+        names.dedup();
+        // The creation of a missing queue conflicts with a client that declares it.
+        names.retain(|it| present.queue(it.as_bytes()).is_some());
+        let in_use = self.find(broker, &present, &names).await;
+        let mut has_group = false;
+        transaction.writes.retain(|write| {
+            let Some(late) = new_subscription(write).filter(|it| in_use.contains(it.queue)) else {
+                return true;
+            };
+            has_group |= late.is_shared;
+            *self.withdrawn.entry(vhost.to_owned()).or_default() += 1;
+            false
+        });
+        !has_group
+    }
+
+    /// The number of the current plan's bindings that were not created.
+    pub(super) fn withdrawn(&self) -> usize {
+        self.withdrawn.values().sum()
+    }
+
+    pub(super) fn notes(&self) -> Notes {
+        let mut notes = Notes::default();
+        for shard in &self.silent_shards {
+            notes.push(format!("shard {shard} does not respond, so {UNPROTECTED}"));
+        }
+        for (vhost, count) in &self.withdrawn {
+            notes.push(skipped_subscriptions_note(*count, vhost));
+        }
+        notes
+    }
+
+    fn is_in_use(&self, session: &SessionSummary) -> bool {
+        let is_later = |origin| match origin {
+            Origin::OldCluster => true,
+            Origin::Backup(at) => session.connection.is_some() || session.offline_since >= at,
+        };
+        session.connected_at().is_some() && self.origin.is_some_and(is_later)
+    }
+
+    /// Those of the queues that belong to sessions in use.
+    async fn find(&mut self, broker: &Broker, vhost: &Vhost, names: &[&str]) -> BTreeSet<String> {
+        let mut found = BTreeSet::new();
+        let skips_missing = self.origin == Some(Origin::OldCluster);
+        for batch in names.chunks(BATCH_NAMES) {
+            tokio::task::yield_now().await;
+            // The names of each client's queues, by its store.
+            let mut stores = BTreeMap::<_, (_, BTreeMap<Bytes, Vec<&str>>)>::new();
+            for name in batch {
+                if let Some((client, _)) = addressed_client(name.as_bytes())
+                    && let Some(store) = vhost.mqtt_store(StoreName::of_client(client))
+                    && (skips_missing || vhost.queue(name.as_bytes()).is_some())
+                {
+                    let (_, clients) = stores.entry(store.id()).or_insert((store, BTreeMap::new()));
+                    let queues = clients.entry(Bytes::copy_from_slice(client));
+                    queues.or_default().push(name);
+                }
+            }
+            for (store, clients) in stores.into_values() {
+                let ids = Vec::from_iter(clients.keys().cloned());
+                for some in ids.chunks(LISTED_MAX) {
+                    if self.silent_shards.contains(&store.row.shard) {
+                        break;
+                    }
+                    let request = MqttRequest::Inspect(Query::Clients(some.to_vec()));
+                    let reply = broker.request_from_store(store, request).await;
+                    let Some(MqttReply::Listing(listing)) = reply else {
+                        self.silent_shards.insert(store.row.shard);
+                        break;
+                    };
+                    let in_use = listing.sessions.iter().filter(|it| self.is_in_use(it));
+                    let queues = in_use.filter_map(|it| clients.get(&it.client_id));
+                    found.extend(queues.flatten().map(|it| (*it).to_owned()));
+                }
+            }
+        }
+        found
+    }
+}
+
+struct NewSubscription<'a> {
+    queue: &'a str,
+    is_shared: bool,
+}
+
+/// Describes a write if it binds a session's queue.
+fn new_subscription(write: &Write) -> Option<NewSubscription<'_>> {
+    let key = match write {
+        Write::Put { row, .. } if row.kind == kind::BINDING => BindingKey::decode(&row.key).ok()?,
+        _ => return None,
+    };
+    if key.destination_kind != DestinationKind::Queue || !is_session_name(key.destination) {
+        return None;
+    }
+    Some(NewSubscription {
+        queue: std::str::from_utf8(key.destination).ok()?,
+        is_shared: key.source.starts_with(SHARED_PREFIX),
+    })
+}
