@@ -1,10 +1,12 @@
 //! Shared fixtures for the benchmarks and the instruction counts.
 
+mod cluster;
 pub mod definitions;
 pub mod queues;
 mod requests;
 pub mod single_node;
 pub mod three_nodes;
+pub mod users;
 pub mod wire;
 
 use bytes::BytesMut;
@@ -23,21 +25,19 @@ pub fn publishes(exchange: &str, routing_key: &str, body_bytes: usize) -> BytesM
     let mut out = BytesMut::new();
     let body = vec![b'x'; body_bytes];
     for _ in 0..BATCH {
-        let publish = BasicPublish {
-            exchange: ShortStr::truncated(exchange),
-            routing_key: ShortStr::truncated(routing_key),
-            mandatory: false,
-            immediate: false,
-        };
-        publish.encode_frame(1, &mut out);
-        let properties = Properties::from_raw(&PERSISTENT);
-        content::encode(
-            &mut out,
-            1,
-            properties,
-            &body,
-            limits::FRAME_MAX_BYTES_DEFAULT,
-        );
+        publish(exchange, routing_key, &body, &mut out);
     }
     out
+}
+
+fn publish(exchange: &str, routing_key: &str, body: &[u8], out: &mut BytesMut) {
+    let publish = BasicPublish {
+        exchange: ShortStr::truncated(exchange),
+        routing_key: ShortStr::truncated(routing_key),
+        mandatory: false,
+        immediate: false,
+    };
+    publish.encode_frame(1, out);
+    let properties = Properties::from_raw(&PERSISTENT);
+    content::encode(out, 1, properties, body, limits::FRAME_MAX_BYTES_DEFAULT);
 }

@@ -2,7 +2,8 @@
 
 use bytes::BytesMut;
 use warren_protocol::methods::{
-    BasicConsume, ChannelOpen, ConnectionOpen, ConnectionStartOk, ConnectionTuneOk, QueueDeclare,
+    BasicConsume, ChannelOpen, ConnectionOpen, ConnectionStartOk, ConnectionTuneOk, QueueBind,
+    QueueDeclare,
 };
 use warren_protocol::{LongStr, ShortStr, Table, limits, preamble};
 
@@ -28,9 +29,9 @@ pub(crate) fn handshake(out: &mut BytesMut) {
     ChannelOpen.encode_frame(1, out);
 }
 
-pub(crate) fn declare(durable: bool, out: &mut BytesMut) {
+pub(crate) fn declare(queue: &str, durable: bool, out: &mut BytesMut) {
     let declare = QueueDeclare {
-        queue: ShortStr::truncated(QUEUE),
+        queue: ShortStr::truncated(queue),
         passive: false,
         durable,
         exclusive: false,
@@ -41,15 +42,26 @@ pub(crate) fn declare(durable: bool, out: &mut BytesMut) {
     declare.encode_frame(1, out);
 }
 
-pub(crate) fn consume(out: &mut BytesMut) {
+pub(crate) fn consume(queue: &str, no_ack: bool, out: &mut BytesMut) {
     let consume = BasicConsume {
-        queue: ShortStr::truncated(QUEUE),
-        consumer_tag: ShortStr::truncated("c"),
+        queue: ShortStr::truncated(queue),
+        consumer_tag: ShortStr::truncated(queue),
         no_local: false,
-        no_ack: true,
+        no_ack,
         exclusive: false,
         nowait: false,
         arguments: Table::from_raw(&[]),
     };
     consume.encode_frame(1, out);
+}
+
+pub(crate) fn bind(queue: &str, exchange: &str, routing_key: &str, out: &mut BytesMut) {
+    let bind = QueueBind {
+        queue: ShortStr::truncated(queue),
+        exchange: ShortStr::truncated(exchange),
+        routing_key: ShortStr::truncated(routing_key),
+        nowait: false,
+        arguments: Table::from_raw(&[]),
+    };
+    bind.encode_frame(1, out);
 }

@@ -85,11 +85,11 @@ impl SingleNode {
         node.publisher = node.connect();
         node.consumer = node.connect();
         let mut out = BytesMut::new();
-        declare(durable, &mut out);
+        declare(QUEUE, durable, &mut out);
         ConfirmSelect { nowait: false }.encode_frame(1, &mut out);
         node.say(node.publisher, &out);
         out.clear();
-        consume(&mut out);
+        consume(QUEUE, true, &mut out);
         node.say(node.consumer, &out);
         node.round();
         node

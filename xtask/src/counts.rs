@@ -1,5 +1,5 @@
-//! `cargo xtask bench --check`: counts the instructions of the hot paths with callgrind, and fails
-//! if a count exceeds its committed limit by more than `GROWTH_MAX`.
+//! `cargo xtask bench --check`: counts the instructions and allocations of the hot paths with
+//! callgrind, and fails if a count exceeds its committed limit by more than `GROWTH_MAX`.
 //!
 //! Counts do not depend on machine load. They depend on the compiler, which is pinned, and slightly
 //! on the CPU model.
@@ -36,17 +36,32 @@ const PATHS: &[(&str, &str)] = &[
     ("node: lane", "single_node::SingleNode::step"),
     ("node: deliver", "single_node::SingleNode::deliver"),
     ("node: confirm", "single_node::SingleNode::confirm"),
-    (
-        "replicated: leader's lane",
-        "three_nodes::ThreeNodes::step_leader",
-    ),
+    ("replicated: leader's lane", "cluster::Cluster::step_leader"),
     (
         "replicated: followers' lanes",
-        "three_nodes::ThreeNodes::step_follower",
+        "cluster::Cluster::step_follower",
     ),
 ];
 
-/// Instructions per message, by hot path.
+/// The number of users in `benches/src/users.rs`.
+const USERS: f64 = 2048.0;
+/// The paths that run once per user. Their allocations are counted too.
+const USER_PATHS: &[(&str, &str)] = &[
+    ("users: arrival", "users::Users::arrive"),
+    ("users: broadcast", "users::Users::broadcast"),
+    ("users: message", "users::Users::message"),
+];
+/// Callgrind appends all callers to the names of these functions, each after an apostrophe.
+const ALLOCATORS: [&str; 3] = ["malloc", "calloc", "realloc"];
+
+/// A function's calls, and its instructions including those of its callees.
+#[derive(Default)]
+struct Cost {
+    instructions: u64,
+    calls: u64,
+}
+
+/// Instructions or allocations per message or user, by hot path.
 type Counts = BTreeMap<String, f64>;
 
 /// Compares the counts with the limits. With `write`, it stores the counts as the new limits
@@ -61,8 +76,9 @@ pub(crate) fn check(write: bool) -> Result<()> {
     if write {
         let text = toml::to_string(&counts).context("cannot encode the counts")?;
         let text = format!(
-            "# Instructions per message, with profile `{OPTIMISED}`: `cargo xtask bench --check`\n\
-             # fails when one grows by more than {:.0} %, `--write` stores the current counts.\n\n\
+            "# Instructions or allocations per message or user, with profile `{OPTIMISED}`.\n\
+             # `cargo xtask bench --check` fails if one grows by more than {:.0} %.\n\
+             # With `--write`, it stores the current counts.\n\n\
              {text}",
             GROWTH_MAX * 100.0
         );
@@ -76,7 +92,7 @@ pub(crate) fn check(write: bool) -> Result<()> {
     println!("{table}");
     if !grown.is_empty() {
         bail!(
-            "these paths need more instructions than {LIMITS} allows: {}. Find the cause, or \
+            "these paths cost more than {LIMITS} allows: {}. Find the cause, or \
              accept the cost with `cargo xtask bench --check --write`",
             grown.join(", ")
         );
@@ -91,6 +107,7 @@ fn count(workspace: &Workspace) -> Result<Counts> {
     let binary = workspace.binary(OPTIMISED, PROGRAM);
     Call::new("valgrind")
         .args(["--tool=callgrind", "--quiet", "--dump-line=no"])
+        .args(ALLOCATORS.map(|name| format!("--separate-callers100={name}")))
         .arg(format!("--callgrind-out-file={}", out.display()))
         .args([binary.to_string_lossy(), ROUNDS.to_string().into()])
         .run()
@@ -103,21 +120,49 @@ fn read(out: &Path) -> Result<Counts> {
     let text = text.with_context(|| format!("cannot read {}", out.display()))?;
     let functions = inclusive(&text)?;
     let messages = f64::from(ROUNDS * BATCH);
-    let of_path = |(name, function): &(&str, &str)| {
+    let instructions = |function: &str| {
         let function = format!("warren_benches::{function}");
-        let count = functions.get(&function);
-        let count = count.with_context(|| format!("{function} was not called, or is inlined"))?;
-        Ok(((*name).to_owned(), (*count as f64 / messages).round()))
+        let count = functions.get(&function).map(|it| it.instructions as f64);
+        count.with_context(|| format!("{function} was not called, or is inlined"))
     };
-    PATHS.iter().map(of_path).collect()
+    let mut counts = Counts::new();
+    for (name, function) in PATHS {
+        counts.insert(
+            (*name).to_owned(),
+            (instructions(function)? / messages).round(),
+        );
+    }
+    for (name, function) in USER_PATHS {
+        counts.insert(
+            (*name).to_owned(),
+            (instructions(function)? / USERS).round(),
+        );
+        let total = allocations(&functions, function);
+        ensure!(total > 0, "callgrind found no allocation in {function}");
+        let tenths = (10.0 * total as f64 / USERS).round();
+        counts.insert(format!("{name}, allocations"), tenths / 10.0);
+    }
+    Ok(counts)
 }
 
-/// Parses callgrind's output into the instructions of each function, including its callees. The
-/// line `fn=(id) name` begins a function. The line after `calls=` has the cost of a call.
-fn inclusive(text: &str) -> Result<BTreeMap<String, u64>> {
+/// The allocations of a function and its callees.
+fn allocations(functions: &BTreeMap<String, Cost>, function: &str) -> u64 {
+    let within = functions.iter().filter(|(name, _)| {
+        let split = name.split_once('\'');
+        split.is_some_and(|(callee, callers)| {
+            ALLOCATORS.contains(&callee) && callers.contains(function)
+        })
+    });
+    within.map(|(_, cost)| cost.calls).sum()
+}
+
+/// Parses callgrind's output. The line `fn=(id) name` begins a function, and `cfn=` names a callee.
+/// `calls=` has the number of those calls, and the next line their cost.
+fn inclusive(text: &str) -> Result<BTreeMap<String, Cost>> {
     let mut names: BTreeMap<&str, String> = BTreeMap::new();
-    let mut costs: BTreeMap<String, u64> = BTreeMap::new();
+    let mut costs: BTreeMap<String, Cost> = BTreeMap::new();
     let mut current = None;
+    let mut callee = None;
     for line in text.lines() {
         let named = line
             .strip_prefix("fn=")
@@ -129,11 +174,16 @@ fn inclusive(text: &str) -> Result<BTreeMap<String, u64>> {
             }
             if line.starts_with("fn=") {
                 current = names.get(id).cloned();
+            } else {
+                callee = names.get(id).cloned();
             }
+        } else if let Some((calls, callee)) = line.strip_prefix("calls=").zip(callee.as_ref()) {
+            let calls = calls.split(' ').next().unwrap_or(calls).parse::<u64>();
+            costs.entry(callee.clone()).or_default().calls += calls.context("invalid `calls=`")?;
         } else if line.starts_with(|first: char| first.is_ascii_digit() || "+-*".contains(first)) {
             let cost = line.split_whitespace().nth(1).map(str::parse::<u64>);
             if let (Some(Ok(cost)), Some(function)) = (cost, &current) {
-                *costs.entry(function.clone()).or_default() += cost;
+                costs.entry(function.clone()).or_default().instructions += cost;
             }
         }
     }
@@ -159,14 +209,14 @@ fn compare(counts: &Counts, limits: &Counts) -> Result<(String, Vec<String>)> {
     );
     let mut table = format!(
         "{:<30} {:>9} {:>9} {:>8}\n",
-        "instructions per message", "counted", "limit", ""
+        "per message or user", "counted", "limit", ""
     );
     let mut grown = Vec::new();
     for (name, count) in counts {
         let limit = limits[name];
         let growth = count / limit - 1.0;
         table += &format!(
-            "{name:<30} {count:>9.0} {limit:>9.0} {:>+7.1} %\n",
+            "{name:<30} {count:>9} {limit:>9} {:>+7.1} %\n",
             growth * 100.0
         );
         if *count > limit * (1.0 + GROWTH_MAX) {
@@ -186,9 +236,18 @@ mod tests {
                     cfn=(2) core::str::len::h0123456789abcdef\ncalls=4 0\n0 40\n\n\
                     fn=(2)\n0 40\n\nfn=(1)\n0 7\n";
         let costs = inclusive(text).unwrap();
-        assert_eq!(costs["warren_benches::wire::decode"], 147);
-        assert_eq!(costs["core::str::len"], 40);
+        assert_eq!(costs["warren_benches::wire::decode"].instructions, 147);
+        assert_eq!(costs["core::str::len"].instructions, 40);
         assert!(inclusive("events: Ir\n").is_err());
+    }
+
+    #[test]
+    fn allocations_count_towards_each_of_their_callers() {
+        let text = "fn=(1) grow\ncfn=(2) malloc'grow'first\ncalls=4 0\n0 40\n\
+                    cfn=(3) realloc'grow'second\ncalls=3 0\n0 30\n";
+        let costs = inclusive(text).unwrap();
+        let counts = ["first", "second", "grow"].map(|it| allocations(&costs, it));
+        assert_eq!(counts, [4, 3, 7]);
     }
 
     #[test]

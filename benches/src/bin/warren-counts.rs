@@ -8,6 +8,7 @@ use warren_benches::definitions::{self, topology};
 use warren_benches::queues::Queues;
 use warren_benches::single_node::SingleNode;
 use warren_benches::three_nodes::ThreeNodes;
+use warren_benches::users::Users;
 use warren_benches::{BATCH, PERSISTENT, publishes, wire};
 use warren_broker_core::topology::{RouteBuffer, RouteCache};
 
@@ -36,6 +37,10 @@ fn main() {
     for _ in 0..rounds {
         cluster.round();
     }
+    let mut users = Users::new(&[b'x'; BODY_BYTES]);
+    users.arrive();
+    users.message();
+    users.broadcast();
 }
 
 fn frames(rounds: u32) {
