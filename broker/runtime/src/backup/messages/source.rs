@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::task::JoinSet;
+use warren_broker_core::definitions::mqtt::StoreName;
 use warren_broker_core::shard::backup::SavedMessage;
 
 use super::catalog::{self, BlockPlace, Catalog, SavedRun};
@@ -21,6 +22,8 @@ use crate::backup::{Backups, Error};
 use crate::storage::{BackupStore, Kind};
 
 const WINDOW_BYTES: u64 = 24 << 20;
+/// A full window passes over at most this many runs to find further runs of its blocks.
+const SKIPPED_RUNS_MAX: usize = 1 << 18;
 const DOWNLOADS_MAX: usize = 4;
 
 /// A backup that has messages.
@@ -41,7 +44,7 @@ pub(super) struct Window {
     blocks: BTreeMap<u32, Result<Vec<SavedMessage>, String>>,
 }
 
-/// The windows of some runs of one catalog, in order.
+/// The windows of some runs of one catalog. The runs of each queue stay in order.
 pub(super) struct Windows {
     source: Source,
     catalog: Arc<Catalog>,
@@ -200,16 +203,9 @@ impl Windows {
     }
 
     fn download_next(&mut self) {
-        let (mut runs, mut numbers, mut bytes) = (Vec::new(), BTreeSet::new(), 0);
-        let fits = |(_, run): &mut QueueRun, numbers: &BTreeSet<u32>, bytes| {
-            bytes < WINDOW_BYTES || numbers.contains(&run.block)
-        };
-        while let Some((at, run)) = self.runs.pop_front_if(|it| fits(it, &numbers, bytes)) {
-            if numbers.insert(run.block) {
-                bytes += self.catalog.blocks[run.block as usize].bytes;
-            }
-            runs.push((at, run));
-        }
+        let (runs, numbers) = take_window(&mut self.runs, &self.catalog);
+        let places = numbers.iter().map(|it| &self.catalog.blocks[*it as usize]);
+        let bytes = places.map(|it| it.bytes).sum();
         if runs.is_empty() {
             return;
         }
@@ -232,6 +228,41 @@ impl Windows {
     }
 }
 
+/// Removes the runs of the next window, and returns them with the numbers of their blocks.
+///
+/// Many queues share each block of a broadcast. In the strict order of queues, every queue would
+/// download the blocks of all generations of an incremental backup again.
+fn take_window(runs: &mut VecDeque<QueueRun>, catalog: &Catalog) -> (Vec<QueueRun>, BTreeSet<u32>) {
+    let mut taken = Vec::new();
+    let mut skipped = Vec::new();
+    let mut waiting_queues = BTreeSet::new();
+    let mut blocks = BTreeSet::new();
+    let mut memory = 0_u64;
+    while skipped.len() < SKIPPED_RUNS_MAX
+        && let Some((at, run)) = runs.pop_front()
+    {
+        if memory < WINDOW_BYTES && blocks.insert(run.block) {
+            let place = &catalog.blocks[run.block as usize];
+            let records = place
+                .messages
+                .saturating_mul(size_of::<SavedMessage>() as u64);
+            memory = memory.saturating_add(place.bytes).saturating_add(records);
+        }
+        if blocks.contains(&run.block) && !waiting_queues.contains(&at) {
+            taken.push((at, run));
+            continue;
+        }
+        skipped.push((at, run));
+        waiting_queues.insert(at);
+        // No other store's record may come between a session and its will.
+        if StoreName::parse(catalog.queues[at].name.as_bytes()).is_some() {
+            break;
+        }
+    }
+    skipped.into_iter().rev().for_each(|it| runs.push_front(it));
+    (taken, blocks)
+}
+
 impl Window {
     /// The messages of one of its runs, or the fault of their block.
     pub(super) fn messages(&self, queue: u64, run: &SavedRun) -> Result<&[SavedMessage], String> {
@@ -246,5 +277,47 @@ impl Window {
         };
         let lacking = || "a block lacks messages that the catalog lists".to_owned();
         found.filter(is_run).ok_or_else(lacking)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The queue and block of each run in each window, if two queues use the same three blocks.
+    fn windows(bytes: u64, messages: u64) -> Vec<Vec<(usize, u32)>> {
+        let place = BlockPlace {
+            bytes,
+            messages,
+            ..BlockPlace::default()
+        };
+        let mut catalog = Catalog::default();
+        catalog.blocks.resize(3, place);
+        catalog.queues.resize_with(2, Default::default);
+        let run = |block| SavedRun {
+            block,
+            ..SavedRun::default()
+        };
+        let mut runs =
+            VecDeque::from_iter((0..2).flat_map(|at| [0, 1, 2, 0].map(|it| (at, run(it)))));
+        let all = std::iter::repeat_with(|| take_window(&mut runs, &catalog).0);
+        let all = all.take_while(|it| !it.is_empty());
+        all.map(|it| it.iter().map(|(at, run)| (*at, run.block)).collect())
+            .collect()
+    }
+
+    #[test]
+    fn queues_share_the_blocks_of_a_window_and_keep_their_order() {
+        let expected = [
+            [(0, 0), (0, 1), (1, 0), (1, 1)],
+            [(0, 2), (0, 0), (1, 2), (1, 0)],
+        ];
+        assert_eq!(windows(WINDOW_BYTES / 2, 1), expected);
+    }
+
+    #[test]
+    fn decoded_records_count_towards_the_size_of_a_window() {
+        assert_eq!(windows(1, 1).len(), 1);
+        assert_eq!(windows(1, WINDOW_BYTES / 8).len(), 4);
     }
 }
