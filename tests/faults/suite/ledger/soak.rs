@@ -208,21 +208,24 @@ fn sample(cluster: &Cluster<'_>, member: usize, samples: &mut Samples) -> Result
     if member > 0 {
         return Ok(());
     }
-    let (mut heap, mut allocator) = (0, None);
-    for line in eventually(|| memory_by_use(node))?.lines() {
-        let (series, bytes) = line.rsplit_once(' ').context("a sample has no value")?;
-        let bytes: u64 = bytes.parse()?;
-        if series.contains("\"allocator\"") {
-            allocator = Some(bytes);
-        } else if !series.contains("\"code\"") {
-            heap += bytes;
-        }
-    }
-    let resident = heap + allocator.unwrap_or(0);
+    // The other uses are estimates. If they were too high, their sum would hide a leak.
+    let text = eventually(|| http::get(&node.address("metrics"), "/metrics"))?;
+    let value = |series: &str| -> Option<u64> {
+        let line = text.lines().find(|it| it.starts_with(series))?;
+        line.rsplit_once(' ')?.1.parse().ok()
+    };
+    let total = value("rabbitmq_process_resident_memory_bytes");
+    let code = value("warren_memory_bytes{use=\"code\"");
+    let (total, code) = total.zip(code).context("a memory metric is missing")?;
+    let resident = total.saturating_sub(code);
     record("resident bytes", RESIDENT_TOLERANCE_BYTES, resident);
     // Only a build with glibc can tell the heap in use from the allocator's overhead.
-    if allocator.is_some() {
-        record("heap bytes", HEAP_TOLERANCE_BYTES, heap);
+    if let Some(allocator) = value("warren_memory_bytes{use=\"allocator\"") {
+        record(
+            "heap bytes",
+            HEAP_TOLERANCE_BYTES,
+            resident.saturating_sub(allocator),
+        );
     }
     Ok(())
 }
