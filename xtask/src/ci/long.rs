@@ -90,6 +90,9 @@ fn run_in_checkout(workspace: &Workspace, commit: &str) -> Result<()> {
         .env("CARGO_INCREMENTAL", "0")
         // Without this, the suites would ignore the tests whose tools are missing.
         .env("CI", "true")
+        // A failed property test would write its case into the checkout, and no later pass would
+        // be recorded. The gate replays the committed cases.
+        .env("PROPTEST_DISABLE_FAILURE_PERSISTENCE", "1")
         .run()
 }
 
