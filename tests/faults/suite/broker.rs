@@ -15,7 +15,7 @@ use crate::folder::{Folder, disk_bytes};
 use crate::system;
 
 /// The variables that configure this suite. They are not passed on to nodes.
-pub(crate) const OWN_VARIABLES: [&str; 11] = [
+pub(crate) const OWN_VARIABLES: [&str; 14] = [
     "WARREN_FAULTS_KEEP",
     "WARREN_FAULTS_NET",
     "WARREN_FAULTS",
@@ -23,6 +23,9 @@ pub(crate) const OWN_VARIABLES: [&str; 11] = [
     "WARREN_FAULTS_ROUNDS",
     "WARREN_BIN",
     "WARREN_RABBITMQ",
+    "WARREN_RABBITMQADMIN",
+    "WARREN_RABBITMQADMIN_PYTHON",
+    "WARREN_HTTP_CLIENT",
     "WARREN_BIN_ACE249D",
     "WARREN_BIN_A58E50CD",
     "WARREN_BIN_45FA73EE",
