@@ -70,6 +70,7 @@ jobs:
             docker stop "$node"
             test "$(docker wait "$node")" = 0
           done
+      - run: python3 tests/docker/images.py --image "$IMAGE" --drop-in-image "$IMAGE-rabbitmq"
       - run: docker save --output images.tar "$IMAGE" "$IMAGE-rabbitmq"
       - uses: actions/upload-artifact@v4
         with:
