@@ -73,10 +73,12 @@ def serve_example(root: Path, unit: str, emulator: list[str]) -> None:
 
 def check_archive(root: Path, archive: Path, emulator: list[str]) -> None:
     """Follows docs/start/installation.md, and creates the data directory as systemd would."""
-    run("tar", "--extract", "--file", archive, "--strip-components=1", "--directory", root / "usr")
+    flags = ["--strip-components=1", "--no-overwrite-dir", "--keep-directory-symlink"]
+    run("tar", "--extract", "--file", archive, "--directory", root / "usr", *flags)
     for command in (
-        "useradd --system --user-group --home-dir /var/lib/warren warren",
-        "install -D -m 0640 -g warren /usr/share/doc/warren/warren.toml /etc/warren/warren.toml",
+        "useradd --system --user-group --home-dir /var/lib/warren --shell /usr/sbin/nologin warren",
+        "install -d -m 0750 -g warren /etc/warren",
+        "install -m 0640 -g warren /usr/share/doc/warren/warren.toml /etc/warren/warren.toml",
         "install -d -m 0700 -o warren -g warren /var/lib/warren",
     ):
         run("chroot", root, *command.split())
