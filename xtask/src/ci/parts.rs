@@ -109,6 +109,7 @@ const DEPLOY_PATHS: &[&str] = &[
     "tests/package/",
     "tests/docker/",
     "tests/kubernetes/",
+    "tests/linters.txt",
     "broker/cli/",
     "broker/config/",
     "broker/http/",
@@ -124,11 +125,17 @@ const CONSOLE_PATHS: &[&str] = &[
 const FORMAT_PATHS: &[&str] = &[
     "cluster/",
     "protocol/",
+    "broker/admin/",
+    "broker/api/",
+    "broker/config/",
     "broker/core/",
+    "broker/link-engine/",
+    "broker/links/",
     "broker/model/",
     "broker/node/",
     "broker/runtime/",
     "tests/faults/",
+    "tests/launcher/",
 ];
 
 /// The parts of the gate that `cargo xtask check` runs. They must pass in a shallow clone with only
