@@ -357,6 +357,11 @@ pub trait Machine {
         Vec::new()
     }
 
+    /// Whether the batch has only messages, and this machine has all their queues.
+    fn has_queues_of(&self, _payload: &[u8]) -> bool {
+        false
+    }
+
     /// Whether consumers are likely to take the batch's messages soon. Such a batch may use the
     /// reserve of a node that is low on memory.
     fn is_consumed_soon(&self, _payload: &[u8]) -> bool {

@@ -260,6 +260,11 @@ impl Machine for Shard {
         command::copies::copies_in(payload).unwrap_or_default()
     }
 
+    fn has_queues_of(&self, payload: &[u8]) -> bool {
+        let exists = |it: &Copies| self.slots.get(QueueId(it.key)).is_some();
+        command::copies::copies_in(payload).is_some_and(|it| it.iter().all(exists))
+    }
+
     fn is_consumed_soon(&self, payload: &[u8]) -> bool {
         memory_alarm::is_consumed_soon(&self.slots, payload)
     }

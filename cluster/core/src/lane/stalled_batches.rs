@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 
 use super::Lane;
+use crate::batch::HEADER_BYTES;
 use crate::ids::{Instant, NodeId, Now, ShardId};
 use crate::inbox::Outputs;
 use crate::machine::Machine;
@@ -116,8 +117,11 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         if known > ours {
             self.definitions_lag.note_missing(known, now.mono);
         }
-        // A batch that has timed out is refused, so that its sender stops waiting.
-        let has_capacity = is_due && self.admit(shard, &entry);
+        // A batch that has timed out is refused, so that its sender stops waiting. For unlogged
+        // queues, that would disconnect this node's subscribers whenever shard 0 is slow.
+        let payload = entry.get(HEADER_BYTES..).unwrap_or_default();
+        let is_storable = || shard.is_unlogged() && self.queues[0].machine().has_queues_of(payload);
+        let has_capacity = (is_due || is_storable()) && self.admit(shard, &entry);
         let propose = PeerMessage::Propose { known, entry };
         self.pass_to_replica(from, shard, propose, has_capacity, now, outputs);
         true

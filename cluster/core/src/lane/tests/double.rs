@@ -117,6 +117,12 @@ impl<const RECONCILES: bool> Machine for Double<RECONCILES> {
         }
     }
 
+    /// A value stands for a queue.
+    fn has_queues_of(&self, payload: &[u8]) -> bool {
+        let mut values = self.values().into_iter();
+        values.any(|it| payload.get(1..9) == Some(&it.to_le_bytes()))
+    }
+
     fn blank(&self) -> Self {
         Self::default()
     }

@@ -59,10 +59,13 @@ impl Leader {
     }
 
     fn receive(&mut self, entry: Bytes) {
-        let known = Version(0);
+        self.receive_for(SHARD, Version(0), entry);
+    }
+
+    fn receive_for(&mut self, shard: ShardId, known: Version, entry: Bytes) {
         let message = PeerMessage::Propose { known, entry };
         self.lane
-            .receive_shard_message(SENDER, SHARD, message, self.now, &mut self.outputs);
+            .receive_shard_message(SENDER, shard, message, self.now, &mut self.outputs);
         self.pass(100);
     }
 
@@ -88,11 +91,15 @@ impl Leader {
 }
 
 fn first_batch(origin: OriginId) -> Bytes {
-    put(&[7], 10).seal(Header {
+    batch(origin, Seq(1), 7)
+}
+
+fn batch(origin: OriginId, seq: Seq, value: u64) -> Bytes {
+    put(&[value], 10).seal(Header {
         kind: Kind::Numbered,
         commands: 0,
         origin,
-        seq: Seq(1),
+        seq,
         acked_below: Seq(1),
         time: Time(0),
     })
@@ -159,4 +166,25 @@ fn leader_holds_batches_until_it_has_reconciled_with_installed_definitions() {
     leader.inputs.push_back(reconciled());
     leader.pass(100);
     assert_eq!(leader.values(), [7]);
+}
+
+#[test]
+fn host_that_lacks_definitions_refuses_only_the_batches_for_unknown_queues() {
+    let mut leader = Leader::new();
+    let shard = ShardId::queues_of(NodeId(1));
+    leader.receive_for(shard, Version(0), opening(SENDER, Incarnation(1), Time(0)));
+    let origin = leader.opened_origin().expect("the host has answered");
+    leader.receive_for(shard, Version(0), first_batch(origin));
+    leader.outputs.clear();
+    leader.receive_for(shard, Version(99), batch(origin, Seq(2), 7));
+    leader.receive_for(shard, Version(99), batch(origin, Seq(3), 8));
+    leader.pass(3_000);
+    let outcomes = leader.sent().filter_map(|message| match message {
+        PeerMessage::Outcome { outcome, .. } => Some(outcome),
+        _ => None,
+    });
+    assert_eq!(
+        Vec::from_iter(outcomes),
+        [Outcome::Stored, Outcome::Refused]
+    );
 }
