@@ -131,6 +131,19 @@ pub(super) fn are_tolerable(faults: &[Fault], hosts: usize) -> bool {
             .all(|a| working.iter().all(|b| reaches(*a, *b)))
 }
 
+/// Whether one node both loses packets and crashes. Before it can notice the loss, it may confirm
+/// a copy early, which its crash then destroys (rule 11).
+pub(super) fn can_lose_early_copies(faults: &[Fault]) -> bool {
+    let crashes = |host| {
+        faults
+            .iter()
+            .any(|it| it.kind == Kind::Crash && it.host == host)
+    };
+    faults
+        .iter()
+        .any(|it| matches!(it.kind, Kind::PacketLoss { .. }) && crashes(it.host))
+}
+
 pub(super) fn is_active(faults: &[Fault], kind: Kind, host: Option<usize>) -> bool {
     let mut active = faults.iter().filter(|it| it.is_active);
     active.any(|it| it.kind == kind && host.is_none_or(|host| host == it.host))

@@ -307,7 +307,9 @@ impl Run {
             let text = format!("{client} fails: {reason}");
             self.cluster.stats.cuts += 1;
             self.cluster.trace.say(|| text.clone());
-            if is_bystander {
+            let must_learn_of_gap = text.contains("may have missed messages")
+                && faults::can_lose_early_copies(&self.faults);
+            if is_bystander && !must_learn_of_gap {
                 self.fail("bystander-stays", &text);
             }
         } else if is_bystander {
