@@ -16,8 +16,9 @@ use crate::shard::queue::store::MqttStore;
 
 /// The maximum number of sessions or topics in one reply.
 pub const LISTED_MAX: usize = 512;
-/// The maximum number of keys that one query examines.
-const EXAMINED_MAX: usize = 4096;
+/// The maximum number of keys that one query examines. A publish passes the lane several times,
+/// and can wait for a query each time.
+const EXAMINED_MAX: usize = 512;
 /// The cost of reading a key's entry, in examined keys.
 const ENTRY_COST: usize = 4;
 

@@ -560,7 +560,7 @@ fn pages_of_sessions_have_each_matching_client_once() {
         record.encode()
     });
     stores.restore(SESSIONS, &Vec::from_iter(records));
-    for (pattern, matches, pages) in [("pump-12*", 100, 3), ("*4999", 1, 2), ("valve*", 0, 1)] {
+    for (pattern, matches, pages) in [("pump-12*", 100, 3), ("*4999", 1, 10), ("valve*", 0, 1)] {
         let (mut next, mut listed, mut requests) = (Some(Bytes::new()), Vec::new(), 0);
         while let Some(after) = next {
             let (pattern, limit) = (pattern.into(), 40);
