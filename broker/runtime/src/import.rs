@@ -162,7 +162,7 @@ async fn plan_and_commit(
         // A later topology could lack a subscription whose client the search has not seen.
         let topology = Arc::clone(&broker.topology());
         if definitions.origin.is_some() {
-            sessions.mark(broker, Arc::make_mut(&mut definitions)).await;
+            sessions.mark(broker, &mut definitions).await;
         }
         let plan = planned(broker, topology, Arc::clone(&definitions), options).await?;
         check_object_limits(broker, &plan)?;

@@ -7,6 +7,7 @@
 //! was taken and immediately before the binding's transaction.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use warren_broker_core::definitions::mqtt::{
@@ -17,7 +18,7 @@ use warren_broker_core::interchange::{Definitions, Notes, Origin, skipped_subscr
 use warren_broker_core::shard::mqtt::{LISTED_MAX, MqttReply, MqttRequest, Query, SessionSummary};
 use warren_broker_core::topology::Vhost;
 use warren_cluster_core::ids::ShardId;
-use warren_cluster_core::rows::{Transaction, Write};
+use warren_cluster_core::rows::{RowKey, Transaction, Write};
 
 use crate::broker::Broker;
 
@@ -31,6 +32,8 @@ const UNPROTECTED: &str = "the definitions may undo later subscription changes o
 pub struct SessionsInUse {
     /// `None` if the file is applied as written.
     origin: Option<Origin>,
+    /// The definitions of the current plan.
+    file: Option<Arc<Definitions>>,
     silent_shards: BTreeSet<ShardId>,
     /// The number of bindings that were removed from the current plan, by vhost.
     withdrawn: BTreeMap<String, usize>,
@@ -38,7 +41,10 @@ pub struct SessionsInUse {
 
 impl SessionsInUse {
     /// Fills each vhost's `sessions_in_use` for a new plan, whose topology is already taken.
-    pub(super) async fn mark(&mut self, broker: &Broker, definitions: &mut Definitions) {
+    pub(super) async fn mark(&mut self, broker: &Broker, file: &mut Arc<Definitions>) {
+        // A second reference would cause a copy of the definitions.
+        self.file = None;
+        let definitions = Arc::make_mut(file);
         if broker.topology().cluster_version() < DEVICES_SINCE {
             let contents = definitions.contents.values();
             let mut names = contents.flat_map(|it| it.queues.keys());
@@ -57,12 +63,14 @@ impl SessionsInUse {
             let names = Vec::from_iter(contents.queues.keys().map(String::as_str));
             contents.sessions_in_use = self.find(broker, &vhost, &names).await;
         }
+        self.file = Some(Arc::clone(file));
     }
 
     /// Removes the new subscriptions of clients that have connected since the plan. A new plan
     /// would do that too, but would never succeed while a fleet is connecting.
     ///
-    /// Returns false if a new plan is needed anyway, because a group could be left without members.
+    /// Returns false if a new plan is needed anyway, because a group could be left without members,
+    /// or because the transaction prunes a subscription of such a client.
     pub(super) async fn withdraw(
         &mut self,
         broker: &Broker,
@@ -73,6 +81,10 @@ impl SessionsInUse {
         let Some(present) = present.filter(|_| self.origin.is_some()) else {
             return true;
         };
+        let pruned = self.pruned_sessions(vhost, transaction);
+        if !self.find(broker, &present, &pruned).await.is_empty() {
+            return false;
+        }
         let subscriptions = transaction.writes.iter().filter_map(new_subscription);
         let mut names = Vec::from_iter(subscriptions.map(|it| it.queue));
         names.dedup();
@@ -89,6 +101,22 @@ impl SessionsInUse {
             false
         });
         !has_group
+    }
+
+    /// The file's session queues that were unused at the plan and that lose a binding.
+    fn pruned_sessions<'a>(&self, vhost: &str, transaction: &'a Transaction) -> Vec<&'a str> {
+        let Some(contents) = self.file.as_ref().and_then(|it| it.contents.get(vhost)) else {
+            return Vec::new();
+        };
+        let names = transaction.writes.iter().filter_map(|write| match write {
+            Write::Delete { row } => Some(subscription(row)?.queue),
+            _ => None,
+        });
+        names
+            .filter(|it| {
+                contents.queues.contains_key(*it) && !contents.sessions_in_use.contains(*it)
+            })
+            .collect()
     }
 
     /// The number of the current plan's bindings that were not created.
@@ -155,21 +183,28 @@ impl SessionsInUse {
     }
 }
 
-struct NewSubscription<'a> {
+struct Subscription<'a> {
     queue: &'a str,
     is_shared: bool,
 }
 
 /// Describes a write if it binds a session's queue.
-fn new_subscription(write: &Write) -> Option<NewSubscription<'_>> {
-    let key = match write {
-        Write::Put { row, .. } if row.kind == kind::BINDING => BindingKey::decode(&row.key).ok()?,
-        _ => return None,
-    };
+fn new_subscription(write: &Write) -> Option<Subscription<'_>> {
+    match write {
+        Write::Put { row, .. } => subscription(row),
+        _ => None,
+    }
+}
+
+fn subscription(row: &RowKey) -> Option<Subscription<'_>> {
+    if row.kind != kind::BINDING {
+        return None;
+    }
+    let key = BindingKey::decode(&row.key).ok()?;
     if key.destination_kind != DestinationKind::Queue || !is_session_name(key.destination) {
         return None;
     }
-    Some(NewSubscription {
+    Some(Subscription {
         queue: std::str::from_utf8(key.destination).ok()?,
         is_shared: key.source.starts_with(SHARED_PREFIX),
     })

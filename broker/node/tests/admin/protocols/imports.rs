@@ -11,12 +11,15 @@ const RESUME_A: &[u8] = b"\x10\x0d\0\x04MQTT\x04\0\0\0\0\x01a";
 const SUBSCRIBE: &[u8] = b"\x82\x06\0\x01\0\x01t\x01";
 const UNSUBSCRIBE: &[u8] = b"\xa2\x05\0\x02\0\x01t";
 const UNSUBACK: &[u8] = b"\xb0\x02\0\x02";
+const PINGREQ: &[u8] = b"\xc0\0";
+const PINGRESP: &[u8] = b"\xd0\0";
 const QUEUES: [&str; 2] = ["mqtt-subscription-aqos1", "mqtt-subscription-bqos1"];
 
 /// Imports both sessions from an old cluster, and returns the notes.
 async fn migrate(
     node: &Node,
     subscribed: &[&str],
+    prune: bool,
     before_commit: impl Future<Output = ()> + Send,
 ) -> Vec<String> {
     let queues = QUEUES.map(|name| {
@@ -38,7 +41,10 @@ async fn migrate(
         Ok(())
     });
     let (listener, _steps) = mpsc::channel(64);
-    let options = ImportOptions::default();
+    let options = ImportOptions {
+        prune,
+        ..ImportOptions::default()
+    };
     let outcome = import(permit, &node.broker, Arc::new(file), options, &listener).await;
     outcome.expect("imports").notes
 }
@@ -50,14 +56,14 @@ async fn subscription_that_ends_between_plan_and_commit_does_not_return() {
         let is_upgraded = async || node.broker.topology().cluster_version() >= DEVICES_SINCE;
         eventually("the cluster has its version", is_upgraded).await;
         if has_queues {
-            migrate(&node, &[], async {}).await;
+            migrate(&node, &[], false, async {}).await;
         }
         let unsubscribe = async {
             let packets = [RESUME_A, SUBSCRIBE, UNSUBSCRIBE].concat();
             let mut device = Socket::open(address, &packets).await;
             device.read_until(UNSUBACK).await;
         };
-        let notes = migrate(&node, &QUEUES, unsubscribe).await;
+        let notes = migrate(&node, &QUEUES, false, unsubscribe).await;
         let is_reported = notes.iter().any(|it| it.starts_with("skipped 1 MQTT"));
         assert!(is_reported, "{notes:?}");
         let exported = parse(&node.export("").await, None).expect("parses");
@@ -66,4 +72,22 @@ async fn subscription_that_ends_between_plan_and_commit_does_not_return() {
         assert_eq!(bound, [QUEUES[1]]);
         stop(node).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn subscription_is_not_pruned_if_its_client_connects_between_plan_and_commit() {
+    let (node, address) = start(Mqtt, &[]).await;
+    let is_upgraded = async || node.broker.topology().cluster_version() >= DEVICES_SINCE;
+    eventually("the cluster has its version", is_upgraded).await;
+    migrate(&node, &QUEUES, false, async {}).await;
+    let resume = async {
+        let mut device = Socket::open(address, &[RESUME_A, PINGREQ].concat()).await;
+        device.read_until(PINGRESP).await;
+    };
+    migrate(&node, &[], true, resume).await;
+    let exported = parse(&node.export("").await, None).expect("parses");
+    let bindings = exported.contents["/"].bindings.values();
+    let bound = Vec::from_iter(bindings.map(|it| &*it.destination));
+    assert_eq!(bound, [QUEUES[0]]);
+    stop(node).await;
 }
