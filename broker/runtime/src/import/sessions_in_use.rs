@@ -10,20 +10,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use warren_broker_core::definitions::mqtt::{
     DEVICES_SINCE, SHARED_PREFIX, StoreName, addressed_client, is_session_name,
 };
 use warren_broker_core::definitions::{BindingKey, DestinationKind, kind};
 use warren_broker_core::interchange::{Definitions, Notes, Origin, skipped_subscriptions_note};
 use warren_broker_core::shard::mqtt::{LISTED_MAX, MqttReply, MqttRequest, Query, SessionSummary};
-use warren_broker_core::topology::Vhost;
+use warren_broker_core::topology::{Queue, Vhost};
 use warren_cluster_core::ids::ShardId;
 use warren_cluster_core::rows::{RowKey, Transaction, Write};
 
 use crate::broker::Broker;
 
 /// The queue names that are examined without a yield.
-const BATCH_NAMES: usize = 8 * LISTED_MAX;
+const BATCH_NAMES: usize = 4 * LISTED_MAX;
 const UNPROTECTED: &str = "the definitions may undo later subscription changes of MQTT clients";
 
 /// Protects sessions during one import. A restore must also work without some shards, so the
@@ -69,8 +70,8 @@ impl SessionsInUse {
     /// Removes the new subscriptions of clients that have connected since the plan. A new plan
     /// would do that too, but would never succeed while a fleet is connecting.
     ///
-    /// Returns false if a new plan is needed anyway, because a group could be left without members,
-    /// or because the transaction prunes a subscription of such a client.
+    /// Returns false if a new plan is needed anyway. That is the case if the transaction creates
+    /// such a client's queue, adds the client to a group, or prunes one of its subscriptions.
     pub(super) async fn withdraw(
         &mut self,
         broker: &Broker,
@@ -88,19 +89,19 @@ impl SessionsInUse {
         let subscriptions = transaction.writes.iter().filter_map(new_subscription);
         let mut names = Vec::from_iter(subscriptions.map(|it| it.queue));
         names.dedup();
-        // The creation of a missing queue conflicts with a client that declares it.
-        names.retain(|it| present.queue(it.as_bytes()).is_some());
         let in_use = self.find(broker, &present, &names).await;
-        let mut has_group = false;
+        let mut needs_plan = in_use
+            .iter()
+            .any(|it| present.queue(it.as_bytes()).is_none());
         transaction.writes.retain(|write| {
             let Some(late) = new_subscription(write).filter(|it| in_use.contains(it.queue)) else {
                 return true;
             };
-            has_group |= late.is_shared;
+            needs_plan |= late.is_shared;
             *self.withdrawn.entry(vhost.to_owned()).or_default() += 1;
             false
         });
-        !has_group
+        !needs_plan
     }
 
     /// The file's session queues that were unused at the plan and that lose a binding.
@@ -161,25 +162,42 @@ impl SessionsInUse {
                     queues.or_default().push(name);
                 }
             }
-            for (store, clients) in stores.into_values() {
-                let ids = Vec::from_iter(clients.keys().cloned());
-                for some in ids.chunks(LISTED_MAX) {
-                    if self.silent_shards.contains(&store.row.shard) {
-                        break;
-                    }
-                    let request = MqttRequest::Inspect(Query::Clients(some.to_vec()));
-                    let reply = broker.request_from_store(store, request).await;
-                    let Some(MqttReply::Listing(listing)) = reply else {
-                        self.silent_shards.insert(store.row.shard);
-                        break;
-                    };
-                    let in_use = listing.sessions.iter().filter(|it| self.is_in_use(it));
-                    let queues = in_use.filter_map(|it| clients.get(&it.client_id));
-                    found.extend(queues.flatten().map(|it| (*it).to_owned()));
+            let mut queries = Vec::new();
+            for (store, clients) in stores.values() {
+                if !self.silent_shards.contains(&store.row.shard) {
+                    queries.push(self.query(broker, store, clients));
+                }
+            }
+            for result in join_all(queries).await {
+                match result {
+                    Ok(queues) => found.extend(queues),
+                    Err(shard) => _ = self.silent_shards.insert(shard),
                 }
             }
         }
         found
+    }
+
+    /// The queues of those clients of one store that are in use, or the store's silent shard.
+    async fn query(
+        &self,
+        broker: &Broker,
+        store: &Queue,
+        clients: &BTreeMap<Bytes, Vec<&str>>,
+    ) -> Result<Vec<String>, ShardId> {
+        let mut found = Vec::new();
+        let ids = Vec::from_iter(clients.keys().cloned());
+        for some in ids.chunks(LISTED_MAX) {
+            let request = MqttRequest::Inspect(Query::Clients(some.to_vec()));
+            let reply = broker.request_from_store(store, request).await;
+            let Some(MqttReply::Listing(listing)) = reply else {
+                return Err(store.row.shard);
+            };
+            let in_use = listing.sessions.iter().filter(|it| self.is_in_use(it));
+            let queues = in_use.filter_map(|it| clients.get(&it.client_id));
+            found.extend(queues.flatten().map(|it| (*it).to_owned()));
+        }
+        Ok(found)
     }
 }
 
