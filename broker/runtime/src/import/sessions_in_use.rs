@@ -12,7 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use warren_broker_core::definitions::mqtt::{
-    DEVICES_SINCE, SHARED_PREFIX, StoreName, addressed_client, is_session_name,
+    DEVICES_SINCE, SHARED_PREFIX, addressed_client, is_session_name,
 };
 use warren_broker_core::definitions::{BindingKey, DestinationKind, kind};
 use warren_broker_core::interchange::{Definitions, Notes, Origin, skipped_subscriptions_note};
@@ -154,7 +154,7 @@ impl SessionsInUse {
             let mut stores = BTreeMap::<_, (_, BTreeMap<Bytes, Vec<&str>>)>::new();
             for name in batch {
                 if let Some((client, _)) = addressed_client(name.as_bytes())
-                    && let Some(store) = vhost.mqtt_store(StoreName::of_client(client))
+                    && let Some(store) = vhost.session_store(client)
                     && (skips_missing || vhost.queue(name.as_bytes()).is_some())
                 {
                     let (_, clients) = stores.entry(store.id()).or_insert((store, BTreeMap::new()));
