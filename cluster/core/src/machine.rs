@@ -224,7 +224,7 @@ pub trait ShardClient<I, E>: Default + Send {
     }
 
     /// Records that the input is being sent to the leader, as number `seq` of this term. Returns
-    /// the input in the form in which it is sent.
+    /// the input in the form in which it is sent. Consecutive inputs can share a number.
     fn send(&mut self, seq: Seq, input: I) -> I;
 
     /// Records an effect from the leader, and appends any resulting inputs to `inputs`. Returns

@@ -520,12 +520,12 @@ mod tests {
 
     fn client_messages() -> impl Iterator<Item = PeerMessage> {
         let seq = Seq(4);
-        let bytes = vec![Bytes::from_static(b"input")];
+        let bytes = [Bytes::from_static(b"input")].into();
         let all = [
             ClientMessage::Input { seq, bytes },
             ClientMessage::Effect {
                 seq,
-                bytes: vec![Bytes::from(vec![2; 3000])],
+                bytes: [Bytes::from(vec![2; 3000])].into(),
             },
             ClientMessage::Ack {
                 received: seq,

@@ -65,6 +65,8 @@ pub(crate) struct StepResources<'a, E> {
     pub(crate) bulk_queues: usize,
     /// The maximum number of effects in one message to another node.
     pub(crate) effects_per_message: usize,
+    /// Whether one message to a leader may contain several inputs.
+    pub(crate) packs_inputs: bool,
     pub(crate) limits: &'a Limits,
     /// The limit on the machine's proposals while the disk is full ([`Context::allowance`]).
     pub(crate) allowance: Option<Allowance>,

@@ -2,6 +2,10 @@
 //! large ones are attached by reference.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use smallvec::SmallVec;
+
+/// The parts of a message, which usually has only one.
+pub type Parts = SmallVec<[Bytes; 1]>;
 
 /// Bytes of at least this length are attached by reference instead of being copied.
 const ATTACH_BYTES_MIN: usize = 2048;
@@ -99,6 +103,15 @@ impl SendBuffer {
         self.close();
         self.len = 0;
         std::mem::take(&mut self.done)
+    }
+
+    /// Like [`Self::take`], but allocates no list for a single part.
+    #[must_use]
+    pub fn into_parts(mut self) -> Parts {
+        match self.done.is_empty() {
+            true => [self.open.freeze()].into(),
+            false => self.take().into(),
+        }
     }
 
     /// Joins all parts into one buffer.

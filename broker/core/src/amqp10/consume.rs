@@ -5,8 +5,6 @@
 //! - a drain is answered once, after its last delivery;
 //! - the shard gets no credit while it is asked to return its credit.
 
-use std::vec::IntoIter;
-
 use bytes::{Bytes, BytesMut};
 use warren_cluster_core::broken;
 use warren_protocol::amqp10::{Flow, condition, serial_distance};
@@ -22,7 +20,7 @@ use crate::discards::Discard;
 use crate::endpoint::channel_of;
 use crate::endpoint::context::StepContext;
 use crate::ids::Token;
-use crate::shard::effect::{Delivered, Effect, Refusal, Reply};
+use crate::shard::effect::{DeliveredIter, Effect, Refusal, Reply};
 
 /// No message is this large, so a client's limit from this size on needs no check.
 const UNLIMITED_BYTES: u64 = 1 << 30;
@@ -321,7 +319,7 @@ impl Amqp10Session {
     fn deliver(
         &mut self,
         link: u16,
-        messages: Option<IntoIter<Delivered>>,
+        messages: Option<DeliveredIter>,
         cx: &mut StepContext<'_, '_>,
     ) {
         let Some((state, sender)) = self.links.get_mut(link).and_then(Link::sender) else {

@@ -4,8 +4,6 @@
 //! - a consumer's messages are written in the shard's order;
 //! - waiting deliveries are bounded by the consumers' credit, and direct replies by a byte limit.
 
-use std::vec::IntoIter;
-
 use bytes::Bytes;
 use warren_protocol::ReplyCode;
 
@@ -17,7 +15,7 @@ use crate::endpoint::consumer::Consumers;
 use crate::endpoint::consumer::deliver::{DeliverySink, Written};
 use crate::endpoint::context::StepContext;
 use crate::exception::Exception;
-use crate::shard::effect::Delivered;
+use crate::shard::effect::{Delivered, DeliveredIter, DeliveredList};
 use crate::shard::input::{UNSENT_SINCE, Verdict};
 
 /// The connection is closed if more than this many bytes of replies wait for space in the outbox.
@@ -30,7 +28,7 @@ pub(crate) enum Outgoing {
     Resume { channel: u16 },
     Messages {
         number: u32,
-        messages: IntoIter<Delivered>,
+        messages: DeliveredIter,
     },
     /// The shard has stopped a consumer that the client is cancelling.
     Detached { channel: u16, number: u32 },
@@ -85,7 +83,7 @@ impl<E: Encoder> DeliverySink for OutboxSink<'_, E> {
 
 impl<P> Client<P> {
     #[inline]
-    pub(super) fn queue_messages(&mut self, number: u32, messages: Vec<Delivered>) {
+    pub(super) fn queue_messages(&mut self, number: u32, messages: DeliveredList) {
         let messages = messages.into_iter();
         let pending = Outgoing::Messages { number, messages };
         self.deliveries.push_back(pending);
@@ -140,7 +138,7 @@ impl<P> Client<P> {
         &mut self,
         consumers: &mut Consumers,
         number: u32,
-        mut messages: IntoIter<Delivered>,
+        mut messages: DeliveredIter,
         encoder: &mut impl Encoder,
         cx: &mut StepContext<'_, '_>,
     ) {
@@ -166,7 +164,7 @@ impl<P> Client<P> {
         &mut self,
         consumers: &mut Consumers,
         number: u32,
-        messages: &mut IntoIter<Delivered>,
+        messages: &mut DeliveredIter,
         encoder: &mut impl Encoder,
         cx: &mut StepContext<'_, '_>,
     ) -> Written {

@@ -189,7 +189,7 @@ fn handle_effect(session: &mut impl Handler, effect: Effect, cx: &mut StepContex
             let is_recall = client.endpoint.is_stream_recall(number, token);
             match client.endpoint.handle_stream_reply(token, *reply, cx) {
                 Ok(messages) if messages.is_empty() => {}
-                Ok(messages) => client.queue_messages(number, messages),
+                Ok(messages) => client.queue_messages(number, messages.into()),
                 Err(error) => return session.report(error, Cause::Stream { channel }, cx),
             }
             if is_recall {

@@ -24,7 +24,7 @@ impl Shard {
             if slot.queue.is_quorum() {
                 delivery.ask_retry_time(input, context.now);
             }
-            delivery.annotating += 1;
+            delivery.annotation_proposed();
             let annotation = Annotation {
                 queue,
                 message,
@@ -48,7 +48,7 @@ impl Shard {
             self.counters.totals.annotations_dropped += 1;
         }
         if let Some(delivery) = &mut slot.delivery {
-            delivery.annotating = delivery.annotating.saturating_sub(1);
+            delivery.annotation_applied();
             self.leader.activate(at, delivery);
         }
     }

@@ -3,8 +3,9 @@
 //!
 //! Invariants:
 //! - A *parked* consumer gets no messages, and is in one of these lists until it is released.
-//! - A queue is deferred at most once, so the lists are bounded by the queues and consumers.
-//! - The lists take turns. An ordinary delivery therefore does not wait for a whole broadcast.
+//! - A queue is deferred at most once, and a consumer has at most one turn per kind of traffic.
+//! - The lists take turns, and an ordinary message gives a parked consumer an ordinary turn. An
+//!   ordinary delivery therefore does not wait for a whole broadcast.
 //! - An entry may outlive its queue or consumer, and then does no harm.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -63,49 +64,57 @@ impl Backlog {
         self.lists.entry(None).or_default().push_back(turn);
     }
 
-    /// Whether [`Self::park`] could park any consumer.
+    /// Whether any consumer could have a [`Self::reason_to_park`].
     #[inline]
     pub(crate) fn may_park(&self, congested: &[NodeId]) -> bool {
         !(congested.is_empty() && self.paused.is_empty() && self.departing.is_empty())
     }
 
-    /// Parks the consumer of the queue in `slot`, if it must not be served now.
-    pub(crate) fn park(
-        &mut self,
-        (slot, traffic): (u32, Traffic),
-        holder: Holder,
+    /// Why the session's consumers must not be served now.
+    pub(crate) fn reason_to_park(
+        &self,
+        session: SessionId,
         congested: &[NodeId],
     ) -> Option<Parked> {
-        let (node, consumer) = (holder.session.node(), Some(holder));
+        if self.paused.contains_key(&session) {
+            Some(Parked::Unavailable)
+        } else if congested.contains(&session.node()) {
+            Some(Parked::Delayed)
+        } else {
+            self.departing
+                .contains(&session.node())
+                .then_some(Parked::Unavailable)
+        }
+    }
+
+    /// Schedules the release of a parked consumer of the queue in `slot`.
+    pub(crate) fn add_turn(&mut self, (slot, traffic): (u32, Traffic), holder: Holder) {
+        let node = holder.session.node();
         let turn = Turn {
             slot,
             traffic,
-            consumer,
+            consumer: Some(holder),
         };
         if let Some(parked) = self.paused.get_mut(&holder.session) {
             parked.push(turn);
-            Some(Parked::Unavailable)
-        } else if congested.contains(&node) {
-            self.lists
-                .entry(Some((node, traffic)))
-                .or_default()
-                .push_back(turn);
-            Some(Parked::Delayed)
-        } else {
-            // The consumer of a departing node is about to be removed, so it is not listed for
-            // release.
-            self.departing
-                .contains(&node)
-                .then_some(Parked::Unavailable)
+        } else if !self.departing.contains(&node) {
+            // The consumer of a departing node needs no turn, because it is about to be removed.
+            self.push(node, turn);
         }
+    }
+
+    fn push(&mut self, node: NodeId, turn: Turn) {
+        let list = self.lists.entry(Some((node, turn.traffic)));
+        list.or_default().push_back(turn);
     }
 
     pub(super) fn set_paused(&mut self, session: SessionId, is_paused: bool) {
         if is_paused {
             self.paused.entry(session).or_default();
-        } else if let Some(parked) = self.paused.remove(&session).filter(|it| !it.is_empty()) {
-            let list = Some((session.node(), Traffic::Bulk));
-            self.lists.entry(list).or_default().extend(parked);
+        } else {
+            for turn in self.paused.remove(&session).unwrap_or_default() {
+                self.push(session.node(), turn);
+            }
         }
     }
 

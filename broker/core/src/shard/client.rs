@@ -9,6 +9,7 @@
 //! - A request is kept until it is answered.
 
 mod cancelled_consumers;
+mod local_holder;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -23,10 +24,10 @@ use crate::shard::effect::{Delivered, Effect, Refusal, Reply};
 use crate::shard::input::{Attach, Claim, ClaimedHolder, Input, Settle, Verdict, Window};
 use crate::shard::mqtt::MqttRequest;
 use crate::shard::mqtt::client::Connecting;
-use crate::shard::small_map::SmallMap;
 use crate::shard::wire;
 
 use super::client::cancelled_consumers::CancelledConsumers;
+use super::client::local_holder::{LocalConsumer, LocalHolder};
 
 /// This node's side of one shard.
 #[derive(Debug, Default)]
@@ -47,48 +48,6 @@ pub struct QueueClient {
     /// The shard can get another leader. This node then settles auto-ack deliveries when they
     /// arrive, because the leader cannot know that they did.
     may_fail_over: bool,
-}
-
-/// A consumer, or a holder that only has unacknowledged messages.
-#[derive(Debug, Default)]
-struct LocalHolder {
-    /// The consumer's settings as its session gave them, with the remaining window. `None` once it
-    /// is cancelled.
-    consumer: Option<Attach>,
-    /// The unacknowledged messages, as a map from the first to the last id of each run.
-    held: SmallMap<u64, u64>,
-    /// The holder consumes from a stream, so its session has a position that the leader does not
-    /// know.
-    reads_stream: bool,
-}
-
-impl LocalHolder {
-    fn hold(&mut self, id: u64) {
-        match self.held.last_value_mut() {
-            Some(last) if *last + 1 == id => *last = id,
-            _ => self.held.insert(id, id),
-        }
-    }
-
-    /// Removes the held messages in this range.
-    fn release(&mut self, first: u64, last: u64) {
-        if first > last {
-            return;
-        }
-        while let Some((start, end)) = self.held.floor(last).filter(|run| run.1 >= first) {
-            self.held.remove(start);
-            if start < first {
-                self.held.insert(start, first - 1);
-            }
-            if end > last {
-                self.held.insert(last + 1, end);
-            }
-        }
-    }
-
-    fn is_idle(&self) -> bool {
-        self.consumer.is_none() && self.held.is_empty()
-    }
 }
 
 fn key(queue: QueueId, holder: Holder) -> (SessionId, QueueId, u32) {
@@ -200,7 +159,7 @@ impl QueueClient {
     fn settle(&mut self, seq: Seq, settle: &Settle) {
         let key = key(settle.queue, settle.holder);
         if let Some(holding) = self.holders.get_mut(&key) {
-            holding.release(settle.first.0, settle.last.0);
+            holding.held.release(settle.first.0, settle.last.0);
             if holding.is_idle() {
                 self.holders.remove(&key);
             }
@@ -212,17 +171,17 @@ impl QueueClient {
 
     fn credit(&mut self, (queue, holder): (QueueId, Holder), messages: u32, bytes: u64) {
         let holding = self.holders.get_mut(&key(queue, holder));
-        if let Some(attach) = holding.and_then(|holding| holding.consumer.as_mut()) {
-            attach.window.messages = attach.window.messages.saturating_add(messages);
-            attach.window.bytes = attach.window.bytes.saturating_add(bytes);
+        if let Some(consumer) = holding.and_then(|holding| holding.consumer.as_mut()) {
+            consumer.window_messages = consumer.window_messages.saturating_add(messages);
+            consumer.window_bytes = consumer.window_bytes.saturating_add(bytes);
         }
     }
 
     /// Records that the leader has taken a consumer's credit, so that no claim restores it.
     fn drained(&mut self, queue: QueueId, holder: Holder) {
         let holding = self.holders.get_mut(&key(queue, holder));
-        if let Some(attach) = holding.and_then(|holding| holding.consumer.as_mut()) {
-            attach.window.messages = 0;
+        if let Some(consumer) = holding.and_then(|holding| holding.consumer.as_mut()) {
+            consumer.window_messages = 0;
         }
     }
 
@@ -236,7 +195,8 @@ impl QueueClient {
     fn cancelling(&mut self, seq: Seq, queue: QueueId, holder: Holder) {
         let holding = self.holders.get(&key(queue, holder));
         if let Some(consumer) = holding.and_then(|holding| holding.consumer.as_ref()) {
-            self.cancelled_consumers.left(seq, consumer);
+            self.cancelled_consumers
+                .left(seq, consumer.to_attach(queue, holder));
         }
     }
 
@@ -244,7 +204,8 @@ impl QueueClient {
         self.forget_requests(holder);
         let holding = self.holders.remove(&key(queue, holder));
         if let Some(consumer) = holding.and_then(|holding| holding.consumer) {
-            self.cancelled_consumers.left(seq, &consumer);
+            self.cancelled_consumers
+                .left(seq, consumer.to_attach(queue, holder));
         }
     }
 
@@ -312,16 +273,17 @@ impl QueueClient {
             return false;
         };
         let bytes = Delivered::bytes(messages) as u64;
-        let window = &mut consumer.window;
-        window.messages = window.messages.saturating_sub(messages.len() as u32);
-        window.bytes = window.bytes.saturating_sub(bytes);
+        consumer.window_messages = consumer
+            .window_messages
+            .saturating_sub(messages.len() as u32);
+        consumer.window_bytes = consumer.window_bytes.saturating_sub(bytes);
         let auto_ack = consumer.auto_ack;
         if auto_ack && !self.may_fail_over {
             return true;
         }
         messages
             .iter()
-            .for_each(|message| holding.hold(message.id.0));
+            .for_each(|message| holding.held.hold(message.id.0));
         if auto_ack {
             settle_all(messages, queue, holder, inputs);
         }
@@ -349,6 +311,7 @@ impl QueueClient {
             self.holders
                 .entry(key(queue, holder))
                 .or_default()
+                .held
                 .hold(message.id.0);
             if auto_ack {
                 settle_all(std::slice::from_ref(message), queue, holder, inputs);
@@ -364,7 +327,7 @@ impl QueueClient {
         let key = key(attach.queue, attach.holder);
         let holding = self.holders.entry(key).or_default();
         holding.reads_stream = attach.window == Window::STREAM;
-        holding.consumer = Some(attach);
+        holding.consumer = Some(LocalConsumer::new(&attach));
         true
     }
 
@@ -403,20 +366,16 @@ fn join(runs: &mut Vec<(u64, u64)>) {
 
 /// Acknowledges messages as they arrive.
 fn settle_all(messages: &[Delivered], queue: QueueId, holder: Holder, inputs: &mut Vec<Input>) {
-    let mut runs: Vec<Settle> = Vec::new();
-    for message in messages {
-        match runs.last_mut() {
-            Some(run) if run.last.0 + 1 == message.id.0 => run.last = message.id,
-            _ => runs.push(Settle {
-                queue,
-                holder,
-                first: message.id,
-                last: message.id,
-                verdict: Verdict::Ack,
-            }),
-        }
-    }
-    inputs.extend(runs.into_iter().map(Input::Settle));
+    let runs = messages.chunk_by(|one, next| one.id.0 + 1 == next.id.0);
+    inputs.extend(runs.map(|run| {
+        Input::Settle(Settle {
+            queue,
+            holder,
+            first: run[0].id,
+            last: run[run.len() - 1].id,
+            verdict: Verdict::Ack,
+        })
+    }));
 }
 
 impl machine::ShardClient<Input, Effect> for QueueClient {
@@ -605,13 +564,14 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
             .holders
             .iter()
             .map(|(&(session, queue, number), holding)| {
+                let holder = Holder { session, number };
                 let claimed = ClaimedHolder {
                     queue,
-                    holder: Holder { session, number },
+                    holder,
                     consumer: holding
                         .consumer
                         .as_ref()
-                        .map(|it| for_leader(it, may_fail_over)),
+                        .map(|it| for_leader(&it.to_attach(queue, holder), may_fail_over)),
                     held: holding.held.iter().collect(),
                 };
                 ((session, queue, number), claimed)

@@ -29,6 +29,11 @@ pub struct Delivered {
     pub message: Bytes,
 }
 
+/// The messages for one consumer. A single message, as in a broadcast, needs no allocation.
+pub type DeliveredList = SmallVec<[Delivered; 1]>;
+/// The rest of a [`DeliveredList`].
+pub(crate) type DeliveredIter = smallvec::IntoIter<[Delivered; 1]>;
+
 impl Delivered {
     /// The total size of these messages.
     pub(crate) fn bytes(messages: &[Self]) -> usize {
@@ -153,7 +158,7 @@ pub enum Effect {
         session: SessionId,
         number: u32,
         queue: QueueId,
-        messages: Vec<Delivered>,
+        messages: DeliveredList,
     },
     /// The response to `Get`. `ready` is the number of messages that remain.
     GetResult {

@@ -145,6 +145,8 @@ impl Leader {
                     true => self.defer(at, delivery),
                     false => self.activate(at, delivery),
                 }
+            } else if !may_defer {
+                delivery.expedite(at, &mut self.backlog);
             }
         }
     }
@@ -212,16 +214,17 @@ impl Leader {
 
     /// Frees a queue's delivery state if it holds no information.
     pub(super) fn free_if_idle(&self, slot: &mut Slot) {
+        let Some(delivery) = &mut slot.delivery else {
+            return;
+        };
+        let is_empty = slot.queue.messages.len() == 0;
         // The state is kept if it has sorted priorities or counted bytes, because those are too
         // expensive to compute again.
-        let (has_levels, is_empty) = (slot.queue.has_levels, slot.queue.messages.len() == 0);
-        let keeps = |it: &Delivery| has_levels || (it.knows_bytes() && !is_empty);
-        if slot
-            .delivery
-            .as_ref()
-            .is_some_and(|delivery| !keeps(delivery) && delivery.is_idle())
-        {
+        if delivery.is_idle() && !slot.queue.has_levels && (is_empty || !delivery.knows_bytes()) {
             slot.delivery = None;
+        } else if is_empty {
+            // A queue with messages could need the freed state again in its next step.
+            delivery.shrink(&slot.queue);
         }
     }
 }

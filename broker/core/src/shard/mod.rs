@@ -47,6 +47,7 @@ mod checkpoint;
 mod claims;
 pub mod client;
 pub mod command;
+mod compact;
 mod configure;
 mod dead_letter;
 mod deleted_queues;
@@ -64,7 +65,6 @@ pub(crate) mod queue;
 #[cfg(test)]
 pub(crate) mod rig;
 mod slots;
-mod small_map;
 pub mod stats;
 pub mod stream;
 #[cfg(test)]

@@ -2,9 +2,9 @@
 //!
 //! Invariant: every id in the index refers to the slot of that queue, and all other slots are free.
 //!
-//! An empty queue costs one slot and one index entry, and no allocation of its own. Slots are
-//! allocated in fixed-size chunks, so growth copies nothing and leaves few slots empty. A shard
-//! without queues keeps one chunk.
+//! A queue with at most one message costs one slot and one index entry, and no allocation of its
+//! own. Slots are allocated in fixed-size chunks, so growth copies nothing and leaves few slots
+//! empty. A shard without queues keeps one chunk.
 //!
 //! Mutable access marks a slot as changed, so that statistics can skip idle queues.
 
@@ -48,7 +48,7 @@ impl Slot {
 }
 
 // The size is limited so that a million queues fit into memory.
-const _: () = assert!(size_of::<Option<Slot>>() <= 176);
+const _: () = assert!(size_of::<Option<Slot>>() <= 136);
 
 const CHUNK_SLOTS: usize = u64::BITS as usize;
 

@@ -29,6 +29,8 @@ pub(super) struct SharedResources {
     pub(super) chunks: ChunkWindow,
     /// Whether all nodes can read several effects from one message.
     pub(super) packs_effects: bool,
+    /// Whether all nodes can read several inputs from one message.
+    pub(super) packs_inputs: bool,
     /// The messages that go to other nodes at the end of the step.
     pub(super) mail: Mail,
     /// The version of the definitions at the start of this step. The driver has already submitted
@@ -61,6 +63,7 @@ impl SharedResources {
             applying: ApplyBudget::default(),
             chunks: ChunkWindow::default(),
             packs_effects: false,
+            packs_inputs: false,
             mail: Mail::default(),
             definitions_version: Version(0),
             busy: BTreeSet::new(),
@@ -105,6 +108,7 @@ impl SharedResources {
             } else {
                 1
             },
+            packs_inputs: self.packs_inputs,
             allowance,
             checkpoint: writer.map(|writer| writer as &mut dyn CheckpointWriter),
         }

@@ -12,7 +12,7 @@ use crate::consensus::Fitness;
 use crate::ids::{Instant, Now};
 use crate::inbox::Outputs;
 use crate::machine::Machine;
-use crate::members::{PACKED_EFFECTS_SINCE, SHUFFLED_CAMPAIGNS_SINCE};
+use crate::members::{PACKED_EFFECTS_SINCE, PACKED_INPUTS_SINCE, SHUFFLED_CAMPAIGNS_SINCE};
 use crate::replica::Replica;
 use crate::timing::{IDLE_HEARTBEAT_MILLIS, TICK_MILLIS, TICK_MILLIS_MIN};
 
@@ -207,6 +207,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     fn enable_cluster_features(&mut self) {
         let version = self.cluster_version();
         self.store.packs_effects = version >= PACKED_EFFECTS_SINCE;
+        self.store.packs_inputs = version >= PACKED_INPUTS_SINCE;
 
         if version >= SHUFFLED_CAMPAIGNS_SINCE {
             for (shard, replica) in (0..).zip(&mut self.queues) {

@@ -10,7 +10,7 @@ use bytes::{Buf, BufMut, Bytes};
 
 use crate::ids::{Incarnation, Seq, Term};
 use crate::read;
-use crate::send_buffer::{SendBuffer, detached};
+use crate::send_buffer::{Parts, SendBuffer, detached};
 
 const INPUT: u8 = 1;
 const EFFECT: u8 = 2;
@@ -19,10 +19,10 @@ const ACK: u8 = 3;
 /// A message on one of the two reliable channels between a node and a leader.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ClientMessage {
-    /// An input for the leader's state machine.
-    Input { seq: Seq, bytes: Vec<Bytes> },
+    /// Inputs for the leader's state machine.
+    Input { seq: Seq, bytes: Parts },
     /// Effects for the sessions of the receiving node.
-    Effect { seq: Seq, bytes: Vec<Bytes> },
+    Effect { seq: Seq, bytes: Parts },
     /// Acknowledges the items up to `received`. The results of the inputs up to `acked_below` are
     /// committed. `resend` requests a retransmission. If `acked_below` exceeds `received`, the
     /// leader has revoked the node's claim.
@@ -94,11 +94,11 @@ impl ClientMessage {
         let message = match kind {
             INPUT => Self::Input {
                 seq: Seq(read::u64(rest)?),
-                bytes: vec![detached(std::mem::take(rest), whole)],
+                bytes: [detached(std::mem::take(rest), whole)].into(),
             },
             EFFECT => Self::Effect {
                 seq: Seq(read::u64(rest)?),
-                bytes: vec![detached(std::mem::take(rest), whole)],
+                bytes: [detached(std::mem::take(rest), whole)].into(),
             },
             ACK => Self::Ack {
                 received: Seq(read::u64(rest)?),

@@ -9,6 +9,7 @@
 //!   the sender had.
 
 mod ack_delay;
+mod input_list;
 #[cfg(test)]
 mod tests;
 mod transmit;
@@ -25,10 +26,11 @@ use crate::ids::{Incarnation, Instant, NodeId, Seq, Term};
 use crate::machine::{Machine, Malformed, ShardClient};
 use crate::peer_message::{ClientMessage, Mail, PeerMessage};
 use crate::rows::Version;
-use crate::send_buffer::{SendBuffer, joined};
+use crate::send_buffer::joined;
 use crate::timing::DECLARE_DOWN_MILLIS;
 
 use ack_delay::AckDelay;
+use input_list::InputList;
 
 /// The interval at which a node that was declared down is asked for a new claim.
 const CLAIM_REQUEST_MILLIS: u64 = 500;
@@ -44,6 +46,8 @@ const STALLED_MAX: usize = 1 << 14;
 
 /// Most encoded inputs fit into this size.
 const INPUT_BYTES: usize = 64;
+/// The number of full lists of inputs that fit into the window of a channel.
+const LISTS_PER_WINDOW: usize = 4;
 
 /// Tells a node that the leader does not have its claim, which may only have been lost on the way.
 const CLAIM_AGAIN: ClientMessage = ClientMessage::Ack {
@@ -71,8 +75,12 @@ pub(super) struct LocalClient<M: Machine> {
     pub(super) epoch: u64,
     /// Inputs that are still to be sent.
     waiting: VecDeque<M::Input>,
-    /// The sequence number of the last input that was sent.
+    /// A scratch buffer for the inputs that one effect causes.
+    reactions: Vec<M::Input>,
+    /// The sequence number of the last item that was sent. An item has one or more inputs.
     last: Seq,
+    /// The number of inputs in the items for a leader on another node.
+    sent_inputs: u64,
     /// The number of times that the leader has announced itself without having this node's claim.
     announcements: u8,
     sender: Sender,
@@ -133,12 +141,27 @@ impl<M: Machine> LocalClient<M> {
             lease: NodeLease::default(),
             epoch: 0,
             waiting: VecDeque::new(),
+            reactions: Vec::new(),
             last: Seq(0),
+            sent_inputs: 0,
             announcements: 0,
             sender: Sender::default(),
             receiver: Receiver::default(),
             ack_delay: AckDelay::default(),
         }
+    }
+
+    /// Records an input of the newest item, and returns it in the form in which it is sent.
+    fn record(&mut self, input: M::Input, now: Instant) -> M::Input {
+        if !self.sessions.has_holders() {
+            self.lease = NodeLease::begin(now);
+        }
+        self.sessions.send(self.last, input)
+    }
+
+    /// The position of the last acknowledged input among all inputs since the claim.
+    fn acked_inputs(&self) -> Seq {
+        Seq(self.sent_inputs - self.sender.count() as u64)
     }
 
     /// Queues reads for the leader. A consumer has one read in flight, which bounds their number.
@@ -209,7 +232,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         if self.consensus.is_unlogged() {
             self.input(input, resources);
         } else if M::Client::is_of_session(&input) {
-            let backlog = self.client.waiting.len() + self.client.sender.items();
+            let backlog = self.client.waiting.len() + self.client.sender.count();
             if backlog >= BACKLOG_MAX && self.client.sessions.shed(&input, resources.effects) {
                 return;
             }
@@ -242,6 +265,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         if self.client.claimed != Some(leader) {
             self.client.claimed = Some(leader);
             self.client.last = Seq(0);
+            self.client.sent_inputs = 0;
             self.client.announcements = 0;
             self.paced.forget_inputs();
             self.client.sender = Sender::default();
@@ -253,11 +277,10 @@ impl<M: Machine, T: Copy> Replica<M, T> {
                 .sessions
                 .claim(self.origin.node(), may_fail_over)
             {
-                self.send_input(claim, known, resources);
+                self.send_all([claim].into_iter(), known, resources);
             }
-            for input in self.client.sessions.take_unsettled() {
-                self.send_input(input, known, resources);
-            }
+            let unsettled = self.client.sessions.take_unsettled();
+            self.send_all(unsettled.into_iter(), known, resources);
         }
         if self.client.waiting.is_empty() {
             return;
@@ -266,9 +289,9 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             self.origin.want_open();
             return;
         }
-        while let Some(input) = self.client.waiting.pop_front() {
-            self.send_input(input, known, resources);
-        }
+        let mut waiting = std::mem::take(&mut self.client.waiting);
+        self.send_all(waiting.drain(..), known, resources);
+        self.client.waiting = waiting;
     }
 
     /// The leader, if it can accept this node's inputs now.
@@ -285,35 +308,49 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         self.origin.position().is_some() || (here && self.consensus.is_alone())
     }
 
-    fn send_input(
+    fn send_all(
         &mut self,
-        input: M::Input,
+        mut inputs: impl ExactSizeIterator<Item = M::Input>,
         known: Version,
         resources: &mut StepResources<'_, M::Effect>,
     ) {
-        let Some((_, leader)) = self.client.claimed else {
+        let now = resources.now.mono;
+        if self
+            .client
+            .claimed
+            .is_some_and(|it| it.1 == self.origin.node())
+        {
+            for input in inputs {
+                self.client.last.0 += 1;
+                self.remote_clients.here.handled = self.client.last;
+                let input = self.client.record(input, now);
+                self.input(input, resources);
+            }
             return;
+        }
+        // The window can be exceeded by one item, so an item is only a part of it.
+        let capacity = match resources.packs_inputs {
+            true => resources
+                .limits
+                .channel_window_items
+                .div_ceil(LISTS_PER_WINDOW),
+            false => 1,
         };
-        let seq = Seq(self.client.last.0 + 1);
-        self.client.last = seq;
-        if !self.client.sessions.has_holders() {
-            self.client.lease = NodeLease::begin(resources.now.mono);
+        let client = &mut self.client;
+        while inputs.len() > 0 {
+            client.last.0 += 1;
+            let mut list = InputList::new(known, capacity.min(inputs.len()));
+            while !list.is_full()
+                && let Some(input) = inputs.next()
+            {
+                let input = client.record(input, now);
+                list.push(|out| M::Client::encode_input(&input, out));
+            }
+            let (parts, count) = list.finish();
+            client.sent_inputs += count as u64;
+            let numbered = client.sender.push(parts, count);
+            debug_assert_eq!(numbered, client.last, "the channel numbers items alike");
         }
-        let input = self.client.sessions.send(seq, input);
-        if leader == self.origin.node() {
-            self.remote_clients.here.handled = seq;
-            self.input(input, resources);
-            return;
-        }
-        let mut parts = SendBuffer::default();
-        parts.open().reserve(INPUT_BYTES);
-        parts.open().extend_from_slice(&known.0.to_le_bytes());
-        M::Client::encode_input(&input, &mut parts);
-        let numbered = self.client.sender.push(parts.take(), 1);
-        debug_assert_eq!(
-            numbered, seq,
-            "the channel and the client number inputs alike"
-        );
     }
 
     pub(super) fn send_client_message(
@@ -385,7 +422,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
                     && incarnation == self.client.incarnation
                 {
                     self.client.sender.acked(received, now);
-                    self.paced.inputs_acked(received);
+                    self.paced.inputs_acked(self.client.acked_inputs());
                     self.client.sessions.logged(acked_below);
                     if received > Seq(0) && self.client.lease.confirm(now) {
                         self.client.receiver.request_resend();
@@ -415,7 +452,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         }
     }
 
-    /// Queues another node's input. Returns false if that node must send a claim first.
+    /// Queues an item of another node's inputs. Returns false if that node must send a claim first.
     fn handle_input(
         &mut self,
         from: NodeId,
@@ -456,14 +493,12 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             return false;
         };
         if remote.stalled.len() < STALLED_MAX && remote.receiver.take(seq) {
-            let mut bytes = joined(bytes);
-            remote.ack_delay.received(bytes.len(), 1);
-            let version = if bytes.len() < 8 {
-                Version(0)
-            } else {
-                Version(bytes::Buf::get_u64_le(&mut bytes))
-            };
-            remote.stalled.push_back((seq, version, bytes));
+            let item = joined(bytes);
+            remote.ack_delay.received(item.len(), 0);
+            input_list::unpack(item, |version, input| {
+                remote.ack_delay.received(0, 1);
+                remote.stalled.push_back((seq, version, input));
+            });
         }
         true
     }
@@ -520,14 +555,16 @@ impl<M: Machine, T: Copy> Replica<M, T> {
     }
 
     fn pass_to_sessions(&mut self, effect: M::Effect, effects: &mut Vec<M::Effect>) {
-        let mut inputs = Vec::new();
         if !self.consensus.is_alone() {
             self.client.sessions.settle_on_arrival();
         }
-        if self.client.sessions.receive(&effect, &mut inputs) {
+        let client = &mut self.client;
+        if client.sessions.receive(&effect, &mut client.reactions) {
             effects.push(effect);
         }
-        self.client.waiting.extend(inputs);
+        if !client.reactions.is_empty() {
+            client.waiting.extend(client.reactions.drain(..));
+        }
     }
 
     /// Passes the machine's effects to sessions here (`effects`), or queues them for other nodes.
@@ -538,19 +575,8 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         resources: &mut StepResources<'_, M::Effect>,
     ) -> bool {
         let here = self.origin.node();
-        let mut remote = BTreeMap::<NodeId, Vec<M::Effect>>::new();
-        for effect in resources.effects.drain(..) {
-            match M::Client::node_of(&effect) {
-                Some(node) if node != here && node != NodeId(0) => {
-                    remote.entry(node).or_default().push(effect);
-                }
-                // An unlogged shard cannot fail over, so its own node tracks nothing for a claim.
-                Some(_) if !self.consensus.is_unlogged() => self.pass_to_sessions(effect, effects),
-                _ => effects.push(effect),
-            }
-        }
-        while let Some((node, effects)) = remote.pop_first() {
-            self.queue_effects(node, &effects, resources);
+        if !resources.effects.is_empty() {
+            self.route_effects(effects, resources);
         }
         if self.client.waiting.is_empty() {
             return false;
@@ -562,6 +588,29 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         // opened.
         let leader = self.ready_leader();
         leader.is_some_and(|(_, node)| self.is_known(node == here) || self.origin.want_open())
+    }
+
+    fn route_effects(
+        &mut self,
+        effects: &mut Vec<M::Effect>,
+        resources: &mut StepResources<'_, M::Effect>,
+    ) {
+        let here = self.origin.node();
+        let node_of = |it: &M::Effect| M::Client::node_of(it).unwrap_or(here);
+        let is_local = |it: &mut M::Effect| [here, NodeId(0)].contains(&node_of(it));
+        for effect in resources.effects.extract_if(.., is_local) {
+            match M::Client::node_of(&effect) {
+                // An unlogged shard cannot fail over, so its own node tracks nothing for a claim.
+                Some(_) if !self.consensus.is_unlogged() => self.pass_to_sessions(effect, effects),
+                _ => effects.push(effect),
+            }
+        }
+        // The sort is stable, so the effects for each node keep their order.
+        resources.effects.sort_by_key(node_of);
+        for group in resources.effects.chunk_by(|a, b| node_of(a) == node_of(b)) {
+            self.queue_effects(node_of(&group[0]), group, resources);
+        }
+        resources.effects.clear();
     }
 
     /// Whether this node's sessions have inputs whose results may not be committed yet.

@@ -17,6 +17,7 @@ use crate::broken;
 use crate::ids::{Incarnation, Instant, NodeId, Seq};
 use crate::machine::{Machine, ShardClient};
 use crate::peer_message::{ClientMessage, Mail};
+use crate::send_buffer::Parts;
 use crate::timing::NODE_LEASE_MILLIS;
 
 /// The number of low bits in a claim's incarnation that count the claims of one process.
@@ -137,7 +138,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         if !self.client.lease.holds(now) {
             let probe = ClientMessage::Input {
                 seq: NO_INPUT,
-                bytes: Vec::new(),
+                bytes: Parts::new(),
             };
             self.send_client_message(leader, term, self.client.incarnation, probe, mail);
         }

@@ -12,6 +12,7 @@ use bytes::Bytes;
 
 use crate::broken;
 use crate::ids::{Instant, Seq};
+use crate::send_buffer::Parts;
 
 /// The first retransmission timeout.
 const TIMEOUT_MILLIS: u64 = 1_000;
@@ -53,7 +54,7 @@ impl Window {
 pub(crate) struct Sender {
     /// The number of the newest item.
     last: Seq,
-    unacked: VecDeque<(Vec<Bytes>, Window)>,
+    unacked: VecDeque<(Parts, Window)>,
     unacked_size: Window,
     /// The length and size of the prefix of `unacked` that is in flight.
     sent: usize,
@@ -78,7 +79,7 @@ pub(crate) struct Receiver {
 
 impl Sender {
     /// Queues an item that contains `count` inputs or effects, and returns its number.
-    pub(crate) fn push(&mut self, parts: Vec<Bytes>, count: usize) -> Seq {
+    pub(crate) fn push(&mut self, parts: Parts, count: usize) -> Seq {
         let bytes = parts.iter().map(Bytes::len).sum();
         let size = Window { bytes, count };
         self.unacked_size.add(size);
@@ -88,7 +89,7 @@ impl Sender {
     }
 
     /// The next item to transmit, if the window has space for it.
-    pub(crate) fn transmit(&mut self, window: Window, now: Instant) -> Option<(Seq, Vec<Bytes>)> {
+    pub(crate) fn transmit(&mut self, window: Window, now: Instant) -> Option<(Seq, Parts)> {
         let (parts, size) = self.unacked.get(self.sent)?;
         if self.sent == 0 {
             self.sent_at = now;
@@ -149,9 +150,9 @@ impl Sender {
         Seq(self.last.0 + 1 - self.unacked.len() as u64)
     }
 
-    /// The number of unacknowledged items.
-    pub(crate) fn items(&self) -> usize {
-        self.unacked.len()
+    /// The number of unacknowledged inputs or effects.
+    pub(crate) fn count(&self) -> usize {
+        self.unacked_size.count
     }
 
     /// The size of all unacknowledged items.
@@ -228,7 +229,7 @@ mod tests {
     fn sender_with(lengths: &[usize]) -> Sender {
         let mut sender = Sender::default();
         for &length in lengths {
-            sender.push(vec![vec![0; length].into()], 1);
+            sender.push([vec![0; length].into()].into(), 1);
         }
         sender
     }

@@ -6,7 +6,6 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::vec::IntoIter;
 
 use bytes::{Bytes, BytesMut};
 use warren_protocol::{Properties, ShortStr};
@@ -17,7 +16,7 @@ use crate::endpoint::Endpoint;
 use crate::endpoint::context::StepContext;
 use crate::endpoint::spans::{Outcome, TracingSink};
 use crate::message::{self, MessageParts};
-use crate::shard::effect::Delivered;
+use crate::shard::effect::{Delivered, DeliveredIter};
 use crate::shard::input::{Input, Verdict};
 
 const DELIVERY_COUNT: &str = "x-delivery-count";
@@ -46,7 +45,7 @@ pub(crate) enum Admission {
 #[derive(Debug, Default)]
 pub(crate) struct HeldDeliveries {
     /// The messages with their holder numbers, oldest first.
-    pub(crate) deliveries: VecDeque<(u32, IntoIter<Delivered>)>,
+    pub(crate) deliveries: VecDeque<(u32, DeliveredIter)>,
     /// Whether a retry is queued.
     pub(crate) is_resuming: bool,
     /// Whether newer messages must wait too, because of an [`Admission::Hold`].
@@ -68,7 +67,7 @@ impl Consumers {
     pub(crate) fn deliver(
         &mut self,
         number: u32,
-        messages: &mut IntoIter<Delivered>,
+        messages: &mut DeliveredIter,
         sink: &mut impl DeliverySink,
         endpoint: &mut Endpoint,
         cx: &mut StepContext<'_, '_>,
@@ -83,7 +82,7 @@ impl Consumers {
     fn write_with_spans(
         &mut self,
         number: u32,
-        messages: &mut IntoIter<Delivered>,
+        messages: &mut DeliveredIter,
         sink: &mut impl DeliverySink,
         endpoint: &mut Endpoint,
         cx: &mut StepContext<'_, '_>,
@@ -116,7 +115,7 @@ impl Consumers {
     fn write(
         &mut self,
         number: u32,
-        messages: &mut IntoIter<Delivered>,
+        messages: &mut DeliveredIter,
         sink: &mut impl DeliverySink,
         endpoint: &mut Endpoint,
         cx: &mut StepContext<'_, '_>,

@@ -10,6 +10,7 @@
 
 use std::collections::VecDeque;
 
+use warren_cluster_core::broken;
 use warren_cluster_core::ids::NodeId;
 use warren_cluster_core::machine::Context;
 
@@ -87,7 +88,8 @@ impl Shard {
             }
             // Otherwise the step that ends the claim would serve all its queues.
             self.defer_active_from(active);
-            if claim.uncompared.is_some() || !claim.holders.is_empty() {
+            let has_more = claim.uncompared.is_some() || !claim.holders.is_empty();
+            if has_more && !broken!("late_claim_truncated") {
                 self.leader.late_claims.0.push_front(claim);
                 return true;
             }

@@ -24,8 +24,8 @@ pub(in crate::shard) struct CancelledConsumers {
 
 impl CancelledConsumers {
     /// Records a consumer that the input with this number has cancelled.
-    pub(in crate::shard) fn left(&mut self, seq: Seq, consumer: &Attach) {
-        self.sent.push_back((seq, consumer.clone()));
+    pub(in crate::shard) fn left(&mut self, seq: Seq, consumer: Attach) {
+        self.sent.push_back((seq, consumer));
     }
 
     pub(in crate::shard) fn logged(&mut self, seq: Seq) {

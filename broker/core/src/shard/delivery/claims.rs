@@ -33,14 +33,18 @@ impl Delivery {
             return;
         };
         for (first, last) in held.iter().filter(|(first, last)| first <= last) {
-            add(&mut self.claimed, (*first, *last), slot);
+            add(&mut self.extras.claimed, (*first, *last), slot);
         }
     }
 
     /// Applies the collected claims. Claimed messages that the queue still has become
     /// unacknowledged. Unclaimed messages before them were delivered too, and are requeued.
     pub(crate) fn settle_claims(&mut self, queue: &Queue, sessions: &mut Sessions) {
-        let claimed: BTreeMap<u64, (u64, u32)> = std::mem::take(&mut self.claimed);
+        let Some(extras) = self.extras.allocated_mut() else {
+            return;
+        };
+        let claimed = std::mem::take(&mut extras.claimed);
+        self.shrink(queue);
         let Some(newest) = claimed.values().map(|(last, _)| *last).max() else {
             return;
         };
@@ -57,7 +61,7 @@ impl Delivery {
                 for (id, message) in queue.messages.range(first..=last.min(newest)) {
                     let entry = CheckedOut::new(State::Held(slot), message.delivery_count);
                     self.checked_out.push(id, entry, 0);
-                    self.levels.remove(id);
+                    self.extras.levels.remove(id);
                     self.held += 1;
                     self.holders.hold_message(slot);
                 }
@@ -78,7 +82,7 @@ impl Delivery {
                     self.held += 1;
                     self.holders.hold_message(slot);
                 }
-                None => self.requeued.insert(id),
+                None => self.extras.requeued.insert(id),
             }
         }
         self.claims_are_settled(newest, &claimed, queue.id, sessions);
@@ -114,10 +118,10 @@ impl Delivery {
                 }
             });
             for id in taken {
-                if !self.requeued.remove(id) {
-                    self.levels.remove(id);
+                if !self.extras.requeued.remove(id) {
+                    self.extras.levels.remove(id);
                 }
-                self.awaiting_retry.set(id, None);
+                self.extras.awaiting_retry.set(id, None);
                 self.held += 1;
                 self.holders.hold_message(slot);
             }

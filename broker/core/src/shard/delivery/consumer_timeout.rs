@@ -46,6 +46,11 @@ impl OwnTimeout {
 }
 
 impl TimeoutRounds {
+    pub(super) const NONE: Self = Self {
+        round: 0,
+        end: None,
+    };
+
     /// Returns the end of the round, if it needs a timer and has none yet.
     fn begin(&mut self, timeout: u64, now: Instant) -> Option<Instant> {
         if self.end.is_some() || timeout == 0 {
@@ -79,7 +84,7 @@ impl Delivery {
         {
             return own.rounds.round;
         }
-        self.rounds.round
+        self.limits.rounds.round
     }
 
     /// Calls `set` for each round that needs a timer because it has unacknowledged messages.
@@ -94,7 +99,7 @@ impl Delivery {
         if self.held == 0 {
             return;
         }
-        let end = timeout.and_then(|timeout| self.rounds.begin(timeout, now));
+        let end = timeout.and_then(|timeout| self.limits.rounds.begin(timeout, now));
         end.into_iter().for_each(|end| set(None, end));
         if self.holders.have_own_timeouts() {
             for (slot, held, own) in self.holders.timed() {
@@ -115,7 +120,7 @@ impl Delivery {
         let holders = &mut self.holders;
         let rounds = owners.iter().filter_map(|owner| {
             let round = match owner {
-                None => self.rounds.end(now),
+                None => self.limits.rounds.end(now),
                 Some(slot) => holders.state_mut(*slot).and_then(|state| {
                     let own = state.own_timeout.as_mut()?;
                     own.rounds.end(now)

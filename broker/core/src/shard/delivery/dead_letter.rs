@@ -7,7 +7,7 @@ use crate::shard::command;
 use crate::shard::effect::Effect;
 use crate::shard::queue::dead::DeathReason;
 
-use super::settling::{add_run, merge};
+use super::settling::{Runs, add_run, merge};
 
 /// One entry per reason. It is empty for most queues.
 #[derive(Debug, Default)]
@@ -17,18 +17,20 @@ pub(super) struct Deaths(Vec<Death>);
 struct Death {
     reason: DeathReason,
     /// The ids that are still to be proposed.
-    runs: Vec<(u64, u64)>,
+    runs: Runs,
     /// The number of commands that are proposed and not applied.
     proposed: u32,
 }
 
 impl Deaths {
+    pub(super) const NONE: Self = Self(Vec::new());
+
     pub(super) fn add(&mut self, reason: DeathReason, run: (u64, u64)) {
         let known = self.0.iter().position(|death| death.reason == reason);
         let at = known.unwrap_or_else(|| {
             self.0.push(Death {
                 reason,
-                runs: Vec::new(),
+                runs: Runs::default(),
                 proposed: 0,
             });
             self.0.len() - 1
@@ -42,7 +44,7 @@ impl Deaths {
             let (reason, runs) = (death.reason, &death.runs);
             let write = |out: &mut _| command::encode_mark_dead(out, queue, reason, runs);
             context.proposals.push(write);
-            death.runs = Vec::new();
+            death.runs = Runs::default();
             death.proposed += 1;
         }
     }

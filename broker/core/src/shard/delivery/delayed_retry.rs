@@ -51,13 +51,13 @@ impl Delivery {
             && entry.state == State::Held(slot)
         {
             let millis = (time - now.wall.0).min(ASKED_MILLIS_MAX);
-            self.requeued.ask_delay(id, millis);
+            self.extras.requeued.ask_delay(id, millis);
         }
     }
 
     /// The number of messages that are ready or wait for a retry.
     pub(crate) fn waiting(&self, queue: &Queue) -> u64 {
-        self.ready(queue) + self.awaiting_retry.len() as u64
+        self.ready(queue) + self.extras.awaiting_retry.len() as u64
     }
 
     pub(super) fn awaits_retry(&self, id: u64) -> bool {
@@ -70,25 +70,25 @@ impl Delivery {
         let entry = self.checked_out.get_mut(id);
         if let Some(entry) = entry.filter(|entry| entry.state == State::AwaitingRetry) {
             entry.state = State::Requeued;
-            self.awaiting_retry.set(id, None);
-            self.requeued.push(id);
+            self.extras.awaiting_retry.set(id, None);
+            self.extras.requeued.push(id);
         }
     }
 
     /// The end of the message's retry delay, if it has one.
     pub(crate) fn retry_at(&self, id: u64) -> Option<Instant> {
-        self.awaiting_retry.get(id)
+        self.extras.awaiting_retry.get(id)
     }
 
     /// The end of the earliest retry delay.
     pub(crate) fn next_retry(&self) -> Option<Instant> {
-        self.awaiting_retry.first()
+        self.extras.awaiting_retry.first()
     }
 
     /// Makes messages ready whose retry delay has ended, within the step's budget.
     pub(crate) fn wake(&mut self, queue: &mut Queue, now: Instant, budget: &mut u64) {
         while *budget > 0
-            && let Some(id) = self.awaiting_retry.take_due(now)
+            && let Some(id) = self.extras.awaiting_retry.take_due(now)
         {
             *budget -= 1;
             self.end_retry_delay(id);
@@ -97,7 +97,7 @@ impl Delivery {
         // `drop-head` cannot remove messages during their delay, so the queue may be too long.
         let limits = queue.options.as_ref().and_then(|it| Limits::of(it));
         if limits.is_some_and(|limits| self.may_exceed(queue, limits)) {
-            self.due = Some(Time(0));
+            self.extras.due = Some(Time(0));
         }
     }
 }

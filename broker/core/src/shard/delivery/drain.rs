@@ -15,7 +15,7 @@ use crate::splitmix::mix;
 const DEMAND_MILLIS: u64 = 1500;
 
 /// The latest drain, if it has found no message. Federation links fetch messages for the next one.
-#[derive(Debug, Default)]
+#[derive(PartialEq, Eq, Debug, Default)]
 pub(super) struct MissedDrain {
     /// The id of the queue's next message at that time.
     next: Option<u64>,
@@ -23,6 +23,11 @@ pub(super) struct MissedDrain {
 }
 
 impl MissedDrain {
+    pub(super) const NONE: Self = Self {
+        next: None,
+        demand_until: Instant(0),
+    };
+
     fn record(&mut self, queue: &Queue, now: Now) {
         // If two queues are each other's upstream, each drain can fetch a message away from the
         // other queue's next drain. A drain that was overtaken therefore yields half of the time.
@@ -54,6 +59,7 @@ impl Delivery {
             .find(holder)
             .filter(|it| self.holders.stall(*it).is_some());
         self.holders
+            .extras
             .drains
             .extend(slot.map(|slot| (slot, holder, token)));
         slot.is_some()
@@ -68,22 +74,22 @@ impl Delivery {
         context: &mut Context<'_, Effect>,
     ) {
         let (ready, unacked, consumers) = (self.ready(queue), self.held, self.consumers());
-        for drain @ (slot, holder, token) in std::mem::take(&mut self.holders.drains) {
+        for drain @ (slot, holder, token) in std::mem::take(&mut self.holders.extras.drains) {
             let stall = self.holders.stall(slot);
             let ready = match stall {
                 Some(Stall::NoCredit) => ready,
                 _ if ready == 0 => 0,
-                Some(Stall::Inactive) if self.activating != Some(holder) => 0,
+                Some(Stall::Inactive) if self.extras.activating != Some(holder) => 0,
                 Some(Stall::NoMessage) if !waits => 0,
                 _ => {
-                    self.holders.drains.push(drain);
+                    self.holders.extras.drains.push(drain);
                     continue;
                 }
             };
             match stall {
                 _ if self.holders.has_negative_priority(slot) => {}
-                Some(Stall::NoMessage) => self.missed_drain.record(queue, context.now),
-                Some(Stall::NoCredit) => self.missed_drain = MissedDrain::default(),
+                Some(Stall::NoMessage) => self.extras.missed_drain.record(queue, context.now),
+                Some(Stall::NoCredit) => self.extras.missed_drain = MissedDrain::default(),
                 _ => {}
             }
             self.holders.take_credit(slot);

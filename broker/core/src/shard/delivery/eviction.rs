@@ -15,7 +15,7 @@ use crate::shard::queue::{EXPIRED_ON_ARRIVAL, Queue, rank_of};
 use crate::shard::stats::Counters;
 
 use super::checked_out::State;
-use super::settling::{add_run, add_to_runs};
+use super::settling::{Runs, add_run, add_to_runs};
 use super::{Delivery, Limits, ServeContext};
 
 /// The next message to deliver.
@@ -31,14 +31,15 @@ impl Delivery {
     /// short the TTL is.
     pub(crate) fn exempt_if_awaited(&mut self, id: u64) {
         if self.has_demand() || self.holders.delayed > 0 {
-            self.exempt_from.get_or_insert(id);
+            self.limits.exempt_from.get_or_insert(id);
         }
     }
 
     /// Ends the exemption of new messages from their TTL, because no consumer is waiting any more.
     pub(super) fn end_ttl_exemption(&mut self, queue: &mut Queue) {
-        if let Some(exempt_from) = self.exempt_from.take()
-            && std::mem::take(&mut self.has_exempt_expired)
+        if let Some(limits) = self.limits.allocated_mut()
+            && let Some(exempt_from) = limits.exempt_from.take()
+            && std::mem::take(&mut limits.has_exempt_expired)
         {
             self.watch_expiry(queue, exempt_from..=u64::MAX);
         }
@@ -49,7 +50,7 @@ impl Delivery {
         if queue.expires
             && let Some(time) = queue.watch_expiry(ids)
         {
-            self.due = Some(self.due.map_or(time, |due| due.min(time)));
+            self.extras.due = Some(self.extras.due.map_or(time, |due| due.min(time)));
         }
     }
 
@@ -58,7 +59,7 @@ impl Delivery {
     pub(crate) fn restore_expiries(&self, queue: &mut Queue) {
         if queue.expires {
             queue.watch_expiry(0..=self.cursor);
-            for run in self.skipped.iter() {
+            for run in self.extras.skipped.iter() {
                 queue.watch_expiry(run);
             }
             // Messages of higher priorities were delivered from beyond the cursor.
@@ -70,7 +71,7 @@ impl Delivery {
 
     /// The earliest expiry that [`Delivery::watch_expiry`] has found since the last call.
     pub(crate) fn take_due(&mut self) -> Option<Time> {
-        self.due.take()
+        self.extras.allocated_mut()?.due.take()
     }
 
     /// Evicts expired messages anywhere in the queue. It checks at most `budget` messages, plus one
@@ -90,7 +91,7 @@ impl Delivery {
         }
         let now = serve.now.wall.0;
         let mut next = NEVER;
-        let mut expired = Vec::new();
+        let mut expired = Runs::default();
         let (by_rank, is_quorum) = (queue.has_levels, queue.is_quorum());
         for block in queue.messages.blocks_from(0) {
             if block.due > now {
@@ -113,7 +114,7 @@ impl Delivery {
                     None => {}
                     Some(_) if expiry.0 > now => due = due.min(expiry.0),
                     Some(Ready::New) if self.is_exempt(id, expiry) => {
-                        self.has_exempt_expired = true;
+                        self.limits.has_exempt_expired = true;
                     }
                     Some(_) => add_to_runs(&mut expired, id),
                 }
@@ -121,7 +122,7 @@ impl Delivery {
             block.due = due;
             next = next.min(due);
         }
-        for run in expired {
+        for &run in expired.iter() {
             if self.next_retry().is_some() {
                 (run.0..=run.1).for_each(|id| self.end_retry_delay(id));
             }
@@ -183,6 +184,7 @@ impl Delivery {
     pub(crate) fn report_overflow(&self, queue: &Queue, effects: &mut Vec<Effect>) {
         if queue.options.as_ref().is_some_and(|it| it.reports_overflow)
             && self
+                .extras
                 .uncounted
                 .iter()
                 .any(|it| it.0 == DeathReason::MaxLength)
@@ -199,7 +201,8 @@ impl Delivery {
 
     /// Whether a waiting consumer gets the message although it has expired.
     fn is_exempt(&self, id: u64, expiry: Time) -> bool {
-        self.exempt_from
+        self.limits
+            .exempt_from
             .is_some_and(|exempt_from| exempt_from <= id)
             && expiry > EXPIRED_ON_ARRIVAL
     }
@@ -220,10 +223,12 @@ impl Delivery {
     fn readiness(&self, id: u64, message: &MessageRef, rank: Option<u8>) -> Option<Ready> {
         match self.checked_out.get(id) {
             Some(entry) => (entry.state == State::Requeued).then_some(Ready::Requeued),
-            None if rank.is_some_and(|rank| self.levels.contains(rank, id)) => Some(Ready::New),
+            None if rank.is_some_and(|rank| self.extras.levels.contains(rank, id)) => {
+                Some(Ready::New)
+            }
             // A ready message with a priority would be in `levels`, so this one is being removed.
             None if message.band != 0 => None,
-            None if id < self.cursor || self.skipped.contains(id) => None,
+            None if id < self.cursor || self.extras.skipped.contains(id) => None,
             None => Some(Ready::New),
         }
     }
@@ -246,9 +251,7 @@ impl Delivery {
         let head = queue.messages.first_from(self.cursor);
         let is_head = head.is_some_and(|(id, _)| id == first);
         for id in first..=last {
-            if self.waiting_bytes.is_some() {
-                self.take_bytes(queue, id);
-            }
+            self.take_bytes(queue, id);
             let was_out = match self.checked_out.get_mut(id) {
                 Some(entry) => {
                     entry.state = State::Leaving;
@@ -256,20 +259,20 @@ impl Delivery {
                 }
                 None => false,
             };
-            if (!was_out || !self.requeued.remove(id))
-                && !self.levels.is_empty()
+            if (!was_out || !self.extras.requeued.remove(id))
+                && !self.extras.levels.is_empty()
                 && let Some(message) = queue.messages.get(id)
             {
-                self.levels.remove_at(queue.rank(message.band), id);
+                self.extras.levels.remove_at(queue.rank(message.band), id);
             }
             match (waits, was_out) {
                 (true, true) => self.leaving += 1,
                 (true, false) => {
-                    self.doomed += 1;
+                    self.extras.doomed += 1;
                     if is_head {
                         self.cursor = id + 1;
                     } else if id >= self.cursor {
-                        self.skipped.insert(id);
+                        self.extras.skipped.insert(id);
                     }
                 }
                 (false, true) => drop(self.checked_out.remove(id)),
@@ -277,7 +280,7 @@ impl Delivery {
             }
         }
         if let Some(reason) = death {
-            self.deaths.add(reason, (first, last));
+            self.extras.deaths.add(reason, (first, last));
         } else if serve.logged {
             add_run(&mut self.settles, (first, last));
         } else {
@@ -286,16 +289,23 @@ impl Delivery {
     }
 
     pub(super) fn count_dead(&mut self, reason: DeathReason, messages: u64) {
-        match self.uncounted.iter_mut().find(|(of, _)| *of == reason) {
+        match self
+            .extras
+            .uncounted
+            .iter_mut()
+            .find(|(of, _)| *of == reason)
+        {
             Some((_, sum)) => *sum += messages,
-            None => self.uncounted.push((reason, messages)),
+            None => self.extras.uncounted.push((reason, messages)),
         }
     }
 
     /// Adds the messages that were dropped or dead-lettered since the last call to the counters.
     #[inline]
     pub(in crate::shard) fn count_deaths(&mut self, queue: &Queue, counters: &mut Counters) {
-        while let Some((reason, messages)) = self.uncounted.pop() {
+        while let Some(extras) = self.extras.allocated_mut()
+            && let Some((reason, messages)) = extras.uncounted.pop()
+        {
             counters.count_deaths(queue, reason, messages);
         }
     }
@@ -303,7 +313,10 @@ impl Delivery {
     /// The next message to deliver.
     #[inline]
     pub(super) fn head<'a>(&mut self, queue: &'a Queue) -> Option<Head<'a>> {
-        if self.requeued.is_empty() && self.levels.is_empty() && self.skipped.is_empty() {
+        let extras = self.extras.allocated();
+        if extras.is_none_or(|it| {
+            it.requeued.is_empty() && it.levels.is_empty() && it.skipped.is_empty()
+        }) {
             let (id, message) = queue.messages.first_from(self.cursor)?;
             if message.band == 0 {
                 return Some(Head {
@@ -319,10 +332,10 @@ impl Delivery {
     /// Like [`Self::head`], if the delivery order differs from the order of arrival.
     #[inline(never)]
     fn head_by_priority<'a>(&mut self, queue: &'a Queue) -> Option<Head<'a>> {
-        if let Some(id) = self.requeued.first() {
+        if let Some(id) = self.extras.requeued.first() {
             return self.ready_at(id, queue);
         }
-        let Some((rank, id)) = self.levels.first() else {
+        let Some((rank, id)) = self.extras.levels.first() else {
             return self.next_in_order(queue);
         };
         let default = queue.rank(0);
@@ -351,7 +364,7 @@ impl Delivery {
     fn next_in_order<'a>(&mut self, queue: &'a Queue) -> Option<Head<'a>> {
         loop {
             let (id, message) = queue.messages.first_from(self.cursor)?;
-            if let Some(last) = self.skipped.run_of(id) {
+            if let Some(last) = self.extras.skipped.run_of(id) {
                 self.cursor = last + 1;
             } else if message.band != 0 {
                 self.cursor = id + 1;

@@ -5,16 +5,24 @@
 //! - A holder's `held` is the number of checked-out messages that refer to its slot.
 //! - A holder that is not consuming, holding messages or waiting has no slot.
 
-use std::collections::VecDeque;
+use std::collections::BTreeMap;
 
-use crate::ids::{Holder, Token};
-use crate::shard::backlog::Parked;
-use crate::shard::effect::Delivered;
+use warren_cluster_core::broken;
+use warren_cluster_core::ids::NodeId;
+
+use crate::ids::{Holder, QueueId, Token};
+use crate::shard::backlog::{Backlog, Parked, Traffic};
+use crate::shard::compact::{Empty, InlineVec, LazyBox};
+use crate::shard::effect::{Delivered, DeliveredList, Effect};
 use crate::shard::input::Attach;
-use crate::shard::small_map::SmallMap;
 
+use super::Parking;
 use super::consumer_timeout::OwnTimeout;
 use super::drain::Stall;
+use super::rotation::Rotation;
+
+/// The capacity of a consumer's list of deliveries once it has a second message.
+const LIST_CAPACITY: usize = 8;
 
 /// The number of messages of any size for which length limits assume that a consumer has credit.
 /// RabbitMQ passes as many to a channel before the channel has written any.
@@ -28,17 +36,19 @@ pub(crate) struct Consumer {
     priority: i32,
     /// The maximum number of unacknowledged messages. 0 is no limit.
     prefetch: u32,
-    window_messages: u64,
+    window_messages: u32,
     /// The bytes that may still be sent to the consumer. The value is negative if the last message
     /// was larger than the remaining window.
     window_bytes: i64,
     in_ring: bool,
     /// The consumer is parked in the shard's backlog, and gets no messages.
     parked: Option<Parked>,
+    /// Whether the backlog has a turn for the consumer, for each kind of [`Traffic`].
+    has_turn: [bool; 2],
     /// The consumer's position in the order of attaching.
     arrival: u64,
-    /// The consumer's deliveries in the current step.
-    pub(crate) batch: Vec<Delivered>,
+    /// The position of the consumer's latest deliveries among the effects of its queue.
+    effect: u32,
 }
 
 /// A consumer, a cancelled consumer with unacknowledged messages, or a channel that uses
@@ -57,29 +67,51 @@ pub(crate) struct HolderState {
 /// All holders of a queue.
 #[derive(Debug, Default)]
 pub(crate) struct Holders {
-    states: Vec<Option<HolderState>>,
-    free: Vec<u32>,
-    slots: SmallMap<Holder, u32>,
+    states: InlineVec<Option<HolderState>>,
     consumers: u32,
-    /// The consumers with credit, in one round-robin ring per priority, highest first.
-    rings: Vec<Ring>,
-    /// The queue has a single active consumer, which is the one in the slot `active`.
+    /// The consumers with credit.
+    rotation: Rotation,
+    /// The queue has a single active consumer.
     pub(crate) single: bool,
     /// The `exclusive` flag of consumers is ignored, as in RabbitMQ's quorum queues.
     pub(crate) shared: bool,
-    active: Option<u32>,
     /// The active consumer gets no more messages.
     paused: bool,
-    /// The number of consumers that have ever attached.
-    arrivals: u64,
-    /// The number of holders with their own timeout.
-    timed: u32,
+    /// A parked consumer may have only a turn for [`Traffic::Bulk`].
+    pub(super) awaits_bulk: bool,
     /// The number of consumers that are [`Parked::Delayed`].
     pub(super) delayed: u32,
     /// The number of all parked consumers.
     pub(super) parked: u32,
+    pub(super) extras: LazyBox<HolderExtras>,
+}
+
+/// The state that a queue with one ordinary consumer does not allocate.
+#[derive(Debug, Default)]
+pub(super) struct HolderExtras {
+    /// The free slots, except slot 0.
+    free: Vec<u32>,
+    /// The slots of all holders, except the one in slot 0.
+    slots: BTreeMap<Holder, u32>,
+    /// The slot of the single active consumer.
+    active: Option<u32>,
+    /// The number of consumers that have attached while the queue had another one.
+    arrivals: u64,
+    /// The number of holders with their own timeout.
+    timed: u32,
     /// The slots of the consumers whose drains are unanswered.
     pub(super) drains: Vec<(u32, Holder, Token)>,
+}
+
+impl Empty for HolderExtras {
+    const EMPTY: &'static Self = &Self {
+        free: Vec::new(),
+        slots: BTreeMap::new(),
+        active: None,
+        arrivals: 0,
+        timed: 0,
+        drains: Vec::new(),
+    };
 }
 
 /// The result of choosing a single active consumer.
@@ -91,13 +123,13 @@ pub(crate) struct Choice {
     pub(crate) paused: bool,
 }
 
-#[derive(Debug)]
-struct Ring {
-    priority: i32,
-    slots: VecDeque<u32>,
-}
-
 impl Consumer {
+    fn request_turn(&mut self, holder: Holder, queue: (u32, Traffic), backlog: &mut Backlog) {
+        if !std::mem::replace(&mut self.has_turn[queue.1 as usize], true) {
+            backlog.add_turn(queue, holder);
+        }
+    }
+
     fn has_credit(&self, held: u32) -> bool {
         let covered = self.auto_ack || self.prefetch == 0 || held < self.prefetch;
         covered && self.window_messages > 0 && self.window_bytes > 0
@@ -107,8 +139,8 @@ impl Consumer {
         let is_limited = !self.auto_ack && self.prefetch > 0;
         self.has_credit(held).then(|| Credit {
             messages: match is_limited {
-                true => self.window_messages.min(u64::from(self.prefetch - held)),
-                false => self.window_messages,
+                true => self.window_messages.min(self.prefetch - held).into(),
+                false => self.window_messages.into(),
             },
             bytes: self.window_bytes.unsigned_abs(),
             of_any_size: UNWRITTEN,
@@ -143,7 +175,7 @@ impl Credit {
 
 impl Holders {
     pub(crate) fn is_empty(&self) -> bool {
-        self.slots.is_empty()
+        self.state(0).is_none() && self.extras.slots.is_empty()
     }
 
     pub(crate) fn consumers(&self) -> u32 {
@@ -152,8 +184,7 @@ impl Holders {
 
     /// The consumers that can take a message now and whose priority is not negative.
     pub(crate) fn idle_consumers(&self) -> u32 {
-        let rings = self.rings.iter().filter(|ring| ring.priority >= 0);
-        rings.map(|ring| ring.slots.len() as u32).sum()
+        self.rotation.iter().filter(|it| it.0 >= 0).count() as u32
     }
 
     pub(super) fn has_negative_priority(&self, slot: u32) -> bool {
@@ -163,7 +194,7 @@ impl Holders {
 
     /// Whether any consumer can take a message.
     pub(crate) fn has_demand(&self) -> bool {
-        self.rings.iter().any(|ring| !ring.slots.is_empty())
+        self.rotation.first().is_some()
     }
 
     /// The number of messages of this size that the consumers have credit for, including parked
@@ -180,7 +211,7 @@ impl Holders {
 
     /// The credit of each consumer that has any, including parked consumers.
     pub(super) fn credits(&self) -> impl Iterator<Item = Credit> {
-        let slots = self.rings.iter().flat_map(|ring| &ring.slots);
+        let slots = self.rotation.iter();
         let is_parked =
             |it: &&HolderState| it.consumer.as_ref().is_some_and(|it| it.parked.is_some());
         let parked = self
@@ -189,7 +220,7 @@ impl Holders {
             .flatten()
             .filter(is_parked)
             .take(self.parked as usize);
-        let all = slots.filter_map(|slot| self.state(*slot)).chain(parked);
+        let all = slots.filter_map(|it| self.state(it.1)).chain(parked);
         all.filter_map(|it| it.consumer.as_ref()?.credit(it.held))
     }
 
@@ -197,25 +228,30 @@ impl Holders {
         self.consumers == 1 && self.all_consumers().any(|(_, consumer)| consumer.exclusive)
     }
 
+    fn all(&self) -> impl Iterator<Item = &HolderState> + Clone {
+        let slots = std::iter::once(&0).chain(self.extras.slots.values());
+        slots.filter_map(|slot| self.state(*slot))
+    }
+
     pub(super) fn all_consumers(&self) -> impl Iterator<Item = (Holder, &Consumer)> {
-        let states = self.slots.iter().filter_map(|(_, slot)| self.state(slot));
+        let states = self.all();
         states.filter_map(|state| Some((state.holder, state.consumer.as_ref()?)))
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (Holder, bool)> {
-        let states = self.slots.iter().filter_map(|(_, slot)| self.state(slot));
+        let states = self.all();
         states.map(|state| (state.holder, state.consumer.is_some()))
     }
 
     /// Whether any holder has its own timeout.
     #[inline]
     pub(super) fn have_own_timeouts(&self) -> bool {
-        self.timed > 0
+        self.extras.timed > 0
     }
 
     /// The holders with their own timeout: slot, number of unacknowledged messages, and timeout.
     pub(super) fn timed(&mut self) -> impl Iterator<Item = (u32, u32, &mut OwnTimeout)> {
-        let states = (0..).zip(&mut self.states);
+        let states = (0..).zip(self.states.iter_mut());
         states.filter_map(|(slot, state)| {
             let state = state.as_mut()?;
             Some((slot, state.held, state.own_timeout.as_deref_mut()?))
@@ -223,7 +259,10 @@ impl Holders {
     }
 
     pub(crate) fn find(&self, holder: Holder) -> Option<u32> {
-        self.slots.get(holder)
+        match self.state(0) {
+            Some(first) if first.holder == holder => Some(0),
+            _ => self.extras.slots.get(&holder).copied(),
+        }
     }
 
     pub(crate) fn state(&self, slot: u32) -> Option<&HolderState> {
@@ -246,24 +285,28 @@ impl Holders {
             consumer: None,
             own_timeout: None,
         });
-        let slot = if let Some(slot) = self.free.pop() {
-            self.states[slot as usize] = state;
-            slot
-        } else {
-            // Most queues have one holder, and a vector would start with space for four.
-            self.states
-                .reserve_exact(usize::from(self.states.is_empty()));
-            self.states.push(state);
-            (self.states.len() - 1) as u32
-        };
-        self.slots.insert(holder, slot);
+        let mut slot = 0;
+        if self.state(0).is_some() {
+            slot = self
+                .extras
+                .free
+                .pop()
+                .unwrap_or_else(|| self.states.len() as u32);
+            self.extras.slots.insert(holder, slot);
+        }
+        match self.states.get_mut(slot as usize) {
+            Some(free) => *free = state,
+            None => self.states.push(state),
+        }
         (slot, true)
     }
 
     /// Makes the holder of `slot` a consumer.
     pub(crate) fn consume(&mut self, slot: u32, attach: &Attach) {
-        self.arrivals += 1;
-        let arrival = self.arrivals;
+        if self.consumers > 0 {
+            self.extras.arrivals += 1;
+        }
+        let arrival = self.extras.arrivals;
         let Some(state) = self.state_mut(slot) else {
             return;
         };
@@ -275,18 +318,19 @@ impl Holders {
             exclusive: attach.exclusive,
             priority: attach.priority,
             prefetch: attach.prefetch,
-            window_messages: u64::from(attach.window.messages),
+            window_messages: attach.window.messages,
             window_bytes: i64::try_from(attach.window.bytes).unwrap_or(i64::MAX),
             in_ring: false,
             parked: None,
             arrival,
-            batch: Vec::new(),
+            has_turn: [false; 2],
+            effect: 0,
         });
         if let Some(timeout) = attach.timeout
             && state.own_timeout.is_none()
         {
             state.own_timeout = Some(Box::new(OwnTimeout::new(timeout.into())));
-            self.timed += 1;
+            self.extras.timed += 1;
         }
         self.consumers += 1;
         self.join_ring(slot);
@@ -298,26 +342,22 @@ impl Holders {
             return false;
         };
         self.consumers -= 1;
-        self.drains.retain(|it| it.0 != slot);
         self.delayed -= u32::from(consumer.parked == Some(Parked::Delayed));
         self.parked -= u32::from(consumer.parked.is_some());
-        self.active = self.active.filter(|active| *active != slot);
-        for ring in &mut self.rings {
-            if ring.priority == consumer.priority {
-                ring.slots.retain(|other| *other != slot);
-            }
+        if let Some(extras) = self.extras.allocated_mut() {
+            extras.drains.retain(|it| it.0 != slot);
+            extras.active.take_if(|active| *active == slot);
         }
-        self.rings.retain(|ring| !ring.slots.is_empty());
+        self.rotation.remove(consumer.priority, slot);
         true
     }
 
     /// Chooses the single active consumer. In a classic queue, the current one stays. In a quorum
     /// queue, a higher priority takes over once the current one has no unacknowledged messages.
     pub(crate) fn choose(&self, active: Option<Holder>, by_priority: bool) -> Choice {
-        let consumers = self.slots.iter().filter_map(|(holder, slot)| {
-            let state = self.state(slot)?;
-            Some((holder, state.held, state.consumer.as_ref()?))
-        });
+        let consumers = self
+            .all()
+            .filter_map(|it| Some((it.holder, it.held, it.consumer.as_ref()?)));
         let rank = |(_, _, consumer): &(Holder, u32, &Consumer)| {
             let priority = if by_priority { consumer.priority } else { 0 };
             (std::cmp::Reverse(priority), consumer.arrival)
@@ -346,7 +386,7 @@ impl Holders {
         if std::mem::replace(&mut self.paused, paused) == paused {
             return;
         }
-        let Some(slot) = self.active else {
+        let Some(slot) = self.extras.active else {
             return;
         };
         if paused {
@@ -357,12 +397,9 @@ impl Holders {
     }
 
     fn leave_rings(&mut self) {
-        for ring in std::mem::take(&mut self.rings) {
-            for slot in ring.slots {
-                let state = self.state_mut(slot);
-                if let Some(consumer) = state.and_then(|state| state.consumer.as_mut()) {
-                    consumer.in_ring = false;
-                }
+        while let Some(slot) = self.rotation.pop_first() {
+            if let Some(consumer) = self.consumer_mut(slot) {
+                consumer.in_ring = false;
             }
         }
     }
@@ -370,10 +407,10 @@ impl Holders {
     /// Sets the single active consumer.
     pub(crate) fn activate(&mut self, holder: Option<Holder>) {
         let slot = holder.and_then(|holder| self.find(holder));
-        if !self.single || slot == self.active {
+        if !self.single || slot == self.extras.active {
             return;
         }
-        self.active = slot;
+        self.extras.active = slot;
         self.paused = false;
         self.leave_rings();
         if let Some(slot) = slot {
@@ -388,23 +425,24 @@ impl Holders {
             return None;
         }
         let holder = state.holder;
-        self.timed -= u32::from(state.own_timeout.is_some());
+        if state.own_timeout.is_some() {
+            self.extras.timed -= 1;
+        }
         self.states[slot as usize] = None;
-        self.slots.remove(holder);
-        self.free.push(slot);
+        if slot > 0 {
+            self.extras.slots.remove(&holder);
+            self.extras.free.push(slot);
+        }
         Some(holder)
     }
 
     /// Extends a consumer's window by the deliveries that its session has written.
     pub(crate) fn credit(&mut self, slot: u32, messages: u32, bytes: u64) {
-        let Some(consumer) = self
-            .state_mut(slot)
-            .and_then(|state| state.consumer.as_mut())
-        else {
+        let Some(consumer) = self.consumer_mut(slot) else {
             return;
         };
         let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
-        consumer.window_messages = consumer.window_messages.saturating_add(u64::from(messages));
+        consumer.window_messages = consumer.window_messages.saturating_add(messages);
         consumer.window_bytes = consumer.window_bytes.saturating_add(bytes);
         self.join_ring(slot);
     }
@@ -422,12 +460,11 @@ impl Holders {
 
     /// Sets the number of messages that a consumer may receive to zero.
     pub(super) fn take_credit(&mut self, slot: u32) {
-        if let Some(consumer) = self.state_mut(slot).and_then(|it| it.consumer.as_mut()) {
+        if let Some(consumer) = self.consumer_mut(slot) {
             consumer.window_messages = 0;
             if std::mem::take(&mut consumer.in_ring) {
-                for ring in &mut self.rings {
-                    ring.slots.retain(|other| *other != slot);
-                }
+                let priority = consumer.priority;
+                self.rotation.remove(priority, slot);
             }
         }
     }
@@ -451,65 +488,105 @@ impl Holders {
     /// The slot of the next consumer to serve, and whether it uses auto-ack. A consumer leaves the
     /// ring here if a `basic.get` of the same holder has used its credit.
     pub(crate) fn next_consumer(&mut self) -> Option<(u32, bool)> {
-        for ring in &mut self.rings {
-            while let Some(&slot) = ring.slots.front() {
-                let state = self.states.get_mut(slot as usize)?.as_mut()?;
-                let held = state.held;
-                let consumer = state.consumer.as_mut()?;
-                if consumer.has_credit(held) {
-                    return Some((slot, consumer.auto_ack));
-                }
-                consumer.in_ring = false;
-                ring.slots.pop_front();
+        loop {
+            let slot = self.rotation.first()?;
+            let state = self.state_mut(slot)?;
+            let consumer = state.consumer.as_mut()?;
+            if consumer.has_credit(state.held) {
+                return Some((slot, consumer.auto_ack));
             }
+            consumer.in_ring = false;
+            self.rotation.pop_first();
         }
-        None
     }
 
     /// Gives a message to the consumer that [`Self::next_consumer`] has returned, and advances to
-    /// the next one. Returns true if it is the first message of the consumer's batch.
-    pub(crate) fn give(&mut self, slot: u32, message: Delivered) -> bool {
+    /// the next one. The effects from `first_effect` on are this queue's, one per consumer.
+    #[inline]
+    pub(crate) fn give(
+        &mut self,
+        slot: u32,
+        (queue, message): (QueueId, Delivered),
+        effects: &mut Vec<Effect>,
+        first_effect: usize,
+    ) {
         let Some(state) = self.states.get_mut(slot as usize).and_then(Option::as_mut) else {
-            return false;
+            return;
         };
         let Some(consumer) = &mut state.consumer else {
-            return false;
+            return;
         };
-        if !consumer.auto_ack {
-            state.held += 1;
-        }
+        state.held += u32::from(!consumer.auto_ack);
         consumer.window_messages -= 1;
         consumer.window_bytes -= message.message.len() as i64;
-        consumer.batch.push(message);
-        let first = consumer.batch.len() == 1;
-        let stays = consumer.has_credit(state.held);
-        consumer.in_ring = stays;
-        let priority = consumer.priority;
-        if let Some(ring) = self.rings.iter_mut().find(|ring| ring.priority == priority) {
-            if !stays {
-                ring.slots.pop_front();
-            } else if ring.slots.len() > 1 {
-                ring.slots.rotate_left(1);
+        consumer.in_ring = consumer.has_credit(state.held);
+        if consumer.in_ring {
+            self.rotation.advance();
+        } else {
+            self.rotation.pop_first();
+        }
+        if let Some(Effect::Deliver {
+            session,
+            number,
+            messages,
+            ..
+        }) = effects.get_mut(first_effect + consumer.effect as usize)
+            && (*session, *number) == (state.holder.session, state.holder.number)
+        {
+            if !messages.spilled() {
+                messages.grow(LIST_CAPACITY);
+            }
+            messages.push(message);
+        } else {
+            consumer.effect = (effects.len() - first_effect) as u32;
+            effects.push(Effect::Deliver {
+                session: state.holder.session,
+                number: state.holder.number,
+                queue,
+                messages: DeliveredList::from_buf([message]),
+            });
+        }
+    }
+
+    /// Parks the consumer whose turn it is, if it must not be served now. Returns true if so.
+    pub(crate) fn park_first(&mut self, parking: &mut Parking<'_>, congested: &[NodeId]) -> bool {
+        let first = self.rotation.first().and_then(|slot| self.state_mut(slot));
+        let Some(HolderState {
+            holder,
+            consumer: Some(consumer),
+            ..
+        }) = first
+        else {
+            return false;
+        };
+        let Some(why) = parking.backlog.reason_to_park(holder.session, congested) else {
+            return false;
+        };
+        consumer.in_ring = false;
+        consumer.parked = Some(why);
+        consumer.request_turn(*holder, parking.queue, parking.backlog);
+        self.rotation.pop_first();
+        self.awaits_bulk |= parking.queue.1 == Traffic::Bulk;
+        self.delayed += u32::from(why == Parked::Delayed);
+        self.parked += 1;
+        true
+    }
+
+    /// Gives all parked consumers of the queue in `queue_slot` a turn for ordinary traffic.
+    #[cold]
+    pub(super) fn expedite(&mut self, queue_slot: u32, backlog: &mut Backlog) {
+        self.awaits_bulk = false;
+        for state in self.states.iter_mut().flatten() {
+            if let Some(consumer) = state.consumer.as_mut().filter(|it| it.parked.is_some()) {
+                consumer.request_turn(state.holder, (queue_slot, Traffic::Ordinary), backlog);
             }
         }
-        first
     }
 
-    /// Removes the consumer whose turn it is from the rotation, until [`Self::unpark`].
-    pub(crate) fn park_first(&mut self, why: Parked) {
-        let first = self
-            .rings
-            .iter_mut()
-            .find_map(|ring| ring.slots.pop_front());
-        if let Some(consumer) = first.and_then(|slot| self.state_mut(slot)?.consumer.as_mut()) {
-            (consumer.in_ring, consumer.parked) = (false, Some(why));
-            self.delayed += u32::from(why == Parked::Delayed);
-            self.parked += 1;
-        }
-    }
-
-    pub(crate) fn unpark(&mut self, slot: u32) {
-        if let Some(consumer) = self.state_mut(slot).and_then(|it| it.consumer.as_mut()) {
+    /// Returns a consumer to the rotation, because its turn for this traffic has come.
+    pub(crate) fn unpark(&mut self, slot: u32, traffic: Traffic) {
+        if let Some(consumer) = self.consumer_mut(slot) {
+            consumer.has_turn[traffic as usize] = broken!("parked_without_turn");
             let why = consumer.parked.take();
             self.delayed -= u32::from(why == Some(Parked::Delayed));
             self.parked -= u32::from(why.is_some());
@@ -517,9 +594,20 @@ impl Holders {
         }
     }
 
+    fn consumer_mut(&mut self, slot: u32) -> Option<&mut Consumer> {
+        self.state_mut(slot)?.consumer.as_mut()
+    }
+
+    #[cfg(test)]
+    pub(super) fn is_inline(&self) -> bool {
+        self.states.is_inline()
+            && self.extras.allocated().is_none()
+            && !matches!(self.rotation, Rotation::Many(_))
+    }
+
     /// Puts a consumer with credit at the end of its ring, if it is not in it.
     fn join_ring(&mut self, slot: u32) {
-        if self.single && (self.paused || self.active != Some(slot)) {
+        if self.single && (self.paused || self.extras.active != Some(slot)) {
             return;
         }
         let Some(state) = self.states.get_mut(slot as usize).and_then(Option::as_mut) else {
@@ -532,16 +620,6 @@ impl Holders {
             return;
         }
         consumer.in_ring = true;
-        let priority = consumer.priority;
-        let found = self
-            .rings
-            .binary_search_by(|ring| priority.cmp(&ring.priority));
-        let at = found.unwrap_or_else(|at| {
-            let slots = VecDeque::new();
-            self.rings.reserve_exact(1);
-            self.rings.insert(at, Ring { priority, slots });
-            at
-        });
-        self.rings[at].slots.push_back(slot);
+        self.rotation.push(consumer.priority, slot);
     }
 }

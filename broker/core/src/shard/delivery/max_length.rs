@@ -70,12 +70,12 @@ impl Limits {
 impl Delivery {
     /// The length of the queue. Bytes are counted only if they are limited.
     pub(crate) fn length(&mut self, queue: &Queue, limits: Limits) -> Length {
-        if limits.count_bytes() && self.waiting_bytes.is_none() {
-            self.waiting_bytes = Some(self.count_waiting_bytes(queue));
+        if limits.count_bytes() && self.limits.waiting_bytes.is_none() {
+            self.limits.waiting_bytes = Some(self.count_waiting_bytes(queue));
         }
         Length {
             messages: self.waiting(queue),
-            bytes: self.waiting_bytes.unwrap_or(0),
+            bytes: self.limits.waiting_bytes.unwrap_or(0),
         }
     }
 
@@ -107,7 +107,7 @@ impl Delivery {
 
     /// Whether the queue may exceed its limits. This does not count unknown bytes.
     pub(crate) fn may_exceed(&self, queue: &Queue, limits: Limits) -> bool {
-        let (messages, bytes) = (self.waiting(queue), self.waiting_bytes);
+        let (messages, bytes) = (self.waiting(queue), self.limits.waiting_bytes);
         let is_unknown = limits.count_bytes() && bytes.is_none();
         let bytes = bytes.unwrap_or(0);
         is_unknown || limits.are_exceeded_by(Length { messages, bytes })
@@ -115,26 +115,34 @@ impl Delivery {
 
     /// Whether the queue's bytes are counted. A new `Delivery` would have to count them again.
     pub(crate) fn knows_bytes(&self) -> bool {
-        self.waiting_bytes.is_some()
+        self.limits.waiting_bytes.is_some()
     }
 
     /// Discards the byte count after a complicated change, or because the limit may be gone.
     pub(super) fn forget_bytes(&mut self) {
-        self.waiting_bytes = None;
+        if self.knows_bytes() {
+            self.limits.waiting_bytes = None;
+        }
     }
 
     /// Counts a message that was enqueued or requeued.
     pub(crate) fn add_bytes(&mut self, queue: &Queue, id: u64) {
-        if let Some(bytes) = &mut self.waiting_bytes {
+        if let Some(bytes) = self.counted_bytes() {
             *bytes += queue.counted_len(id);
         }
     }
 
     /// Subtracts a message that was delivered or evicted.
+    #[inline]
     pub(super) fn take_bytes(&mut self, queue: &Queue, id: u64) {
-        if let Some(bytes) = &mut self.waiting_bytes {
+        if let Some(bytes) = self.counted_bytes() {
             *bytes = bytes.saturating_sub(queue.counted_len(id));
         }
+    }
+
+    #[inline]
+    fn counted_bytes(&mut self) -> Option<&mut u64> {
+        self.limits.allocated_mut()?.waiting_bytes.as_mut()
     }
 
     fn count_waiting_bytes(&self, queue: &Queue) -> u64 {

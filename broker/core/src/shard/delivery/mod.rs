@@ -22,6 +22,7 @@ mod dead_letter;
 mod delayed_retry;
 mod drain;
 mod eviction;
+mod extras;
 mod holders;
 mod max_length;
 mod postponed;
@@ -29,42 +30,37 @@ mod priorities;
 mod purge_and_close;
 mod quarantine;
 mod requeued;
+mod rotation;
 mod run_set;
 mod settling;
 mod single_active_consumer;
 #[cfg(test)]
 mod tests;
 
-use smallvec::SmallVec;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
 use warren_cluster_core::broken;
-use warren_cluster_core::ids::{Instant, Now, Time};
+use warren_cluster_core::ids::{Instant, Now};
 use warren_cluster_core::machine::{Bodies, Context};
 
 use crate::ids::{Holder, MessageId, QueueId, SessionId, Token};
 use crate::shard::backlog::{Backlog, Traffic};
 use crate::shard::command;
+use crate::shard::compact::LazyBox;
 use crate::shard::effect::{Delivered, Effect, Refusal, Reply};
 use crate::shard::input::Attach;
 use crate::shard::queue::Queue;
 use crate::shard::queue::blocks::Blocks;
 use crate::shard::queue::dead::DeathReason;
-use crate::shard::timers::deadlines::Deadlines;
 
 pub(crate) use consumer_timeout::TimeoutOwner;
-use consumer_timeout::TimeoutRounds;
 pub(crate) use max_length::{Length, Limits};
 pub(crate) use settling::holders_of;
 
 use checked_out::{CheckedOut, State};
-use dead_letter::Deaths;
-use drain::MissedDrain;
+use extras::{Extras, LimitState};
 use holders::Holders;
-use priorities::{PriorityLevels, Unsorted};
-use purge_and_close::{Closer, Purge};
-use requeued::Requeued;
-use run_set::RunSet;
+use settling::Runs;
 
 /// The initial number of messages by which a reservation is ahead of deliveries.
 pub(crate) const RESERVE_AHEAD: u64 = 4096;
@@ -94,7 +90,7 @@ pub(crate) struct Parking<'a> {
 }
 
 /// The maximum number of expired messages that one step evicts while it looks for a delivery.
-const EXPIRED_PER_STEP: u32 = 8192;
+const EXPIRED_PER_STEP: u16 = 8192;
 
 /// The leader's state of one queue: its holders, and the messages that are not simply ready.
 #[derive(Debug, Default)]
@@ -102,50 +98,17 @@ pub(crate) struct Delivery {
     checked_out: Blocks<CheckedOut>,
     /// The first id that this leader has neither delivered nor skipped.
     cursor: u64,
-    requeued: Requeued,
-    /// The messages in a retry delay, by its end on the monotonic clock.
-    awaiting_retry: Deadlines<Instant, u64>,
-    rounds: TimeoutRounds,
-    /// The ready messages that are ordered by priority instead of by id.
-    levels: PriorityLevels,
-    unsorted: Option<Unsorted>,
     /// The id from which this leader has delivered no message.
     seen: u64,
-    /// The claims until all have arrived: a map from a run's first id to its last id and holder
-    /// slot.
-    claimed: BTreeMap<u64, (u64, u32)>,
-    /// The body bytes of the messages that are ready or wait for a retry, if they are counted. See
-    /// [`max_length`].
-    waiting_bytes: Option<u64>,
     /// The number of messages in [`State::Held`].
     held: u64,
     /// The number of messages in [`State::Leaving`].
     leaving: u64,
-    /// The number of messages that are being removed and are not in `checked_out`.
-    doomed: u64,
-    /// The ids of the doomed messages at or above the cursor, and perhaps of some below it.
-    skipped: RunSet,
-    /// Messages from this id on arrived while a consumer was waiting, so they are exempt from their
-    /// TTL.
-    exempt_from: Option<u64>,
-    /// At least one exempt message has expired.
-    has_exempt_expired: bool,
     /// The number of expired messages that this step may still evict at the head.
-    budget: u32,
-    /// The earliest expiry of requeued messages, until the leader's timers have taken it.
-    due: Option<Time>,
+    budget: u16,
     holders: Holders,
-    /// The proposed single active consumer, until its command is applied.
-    activating: Option<Holder>,
-    gets: VecDeque<Get>,
-    missed_drain: MissedDrain,
-    purges: VecDeque<Purge>,
     /// A close is in progress. `closers` wait for its result.
     closing: bool,
-    /// The arguments of a close command that is still to be proposed.
-    close: Option<(bool, MessageId)>,
-    closers: Vec<Closer>,
-    left_unused: bool,
     /// A body is being read from disk, and deliveries wait for it.
     suspended: bool,
     /// The queue is in the leader's list of queues to serve at the end of the step.
@@ -154,20 +117,14 @@ pub(crate) struct Delivery {
     pub(crate) is_deferred: bool,
     /// `drop-head` has kept messages for a consumer, so the length needs another check.
     pub(crate) has_postponed: bool,
-    /// The number of annotations that are proposed and not applied. Redeliveries wait for them.
-    pub(crate) annotating: u32,
-    reserve_ahead: u64,
-    /// The newest proposed reservation, which is the id below which messages may be delivered.
-    reserving: u64,
     /// The runs of ids whose removal is still to be proposed.
-    settles: Vec<(u64, u64)>,
-    /// The runs of ids whose numbers of failed deliveries are still to be proposed.
-    returns: Vec<(u64, u64, u16)>,
-    /// The runs of ids that are being dead-lettered, until that is applied.
-    deaths: Deaths,
-    /// The dropped and dead-lettered messages that are not in the shard's counters yet.
-    uncounted: Vec<(DeathReason, u64)>,
+    settles: Runs,
+    limits: LazyBox<LimitState>,
+    extras: LazyBox<Extras>,
 }
+
+// The size is limited so that a million consumers fit into memory.
+const _: () = assert!(size_of::<Delivery>() <= 248);
 
 /// A `basic.get` that waits for its message.
 #[derive(Debug)]
@@ -191,16 +148,14 @@ enum Next {
 impl Delivery {
     /// The number of messages that can be delivered now.
     pub(crate) fn ready(&self, queue: &Queue) -> u64 {
-        queue.messages.len()
-            - self.held
-            - self.leaving
-            - self.doomed
-            - self.awaiting_retry.len() as u64
+        let extras = self.extras.allocated();
+        let others = extras.map_or(0, |it| it.doomed + it.awaiting_retry.len() as u64);
+        queue.messages.len() - self.held - self.leaving - others
     }
 
     /// The number of messages that are being removed.
     pub(crate) fn removals(&self) -> u64 {
-        self.leaving + self.doomed
+        self.leaving + self.extras.doomed
     }
 
     pub(crate) fn unacked(&self) -> u64 {
@@ -217,7 +172,7 @@ impl Delivery {
 
     /// The consumers for which a federation link should fetch messages.
     pub(crate) fn idle_consumers(&self, queue: &Queue, now: Instant) -> u32 {
-        let is_polling = self.consumers() > 0 && self.missed_drain.is_demand(queue, now);
+        let is_polling = self.consumers() > 0 && self.extras.missed_drain.is_demand(queue, now);
         self.holders.idle_consumers().max(is_polling.into())
     }
 
@@ -245,7 +200,9 @@ impl Delivery {
     pub(crate) fn reconfigured(&mut self, queue: &Queue) {
         self.holders.shared = queue.is_quorum();
         self.forget_bytes();
-        self.rounds.stop();
+        if let Some(limits) = self.limits.allocated_mut() {
+            limits.rounds.stop();
+        }
     }
 
     /// The id from which this leader has delivered no message.
@@ -267,34 +224,36 @@ impl Delivery {
     /// Adds a new message that has a priority. In a classic queue it may overtake requeued
     /// messages, so those are ordered by priority too.
     pub(crate) fn add_prioritized(&mut self, id: u64, queue: &Queue, band: u8) {
-        if !self.requeued.is_empty() && !queue.is_quorum() {
-            for id in self.requeued.take() {
+        if !self.extras.requeued.is_empty() && !queue.is_quorum() {
+            for id in self.extras.requeued.take() {
                 // A repaired message is requeued by id, although it may have a priority.
                 let band = queue.messages.get(id).map_or(0, |message| message.band);
-                self.levels.insert(queue.rank(band), id);
+                self.extras.levels.insert(queue.rank(band), id);
             }
         }
-        self.levels.insert(queue.rank(band), id);
+        self.extras.levels.insert(queue.rank(band), id);
     }
 
     /// Whether a consumer or a get could take a message now.
     pub(crate) fn has_demand(&self) -> bool {
-        !self.suspended && !self.closing && (self.holders.has_demand() || !self.gets.is_empty())
+        !self.suspended
+            && !self.closing
+            && (self.holders.has_demand() || !self.extras.gets.is_empty())
     }
 
     /// Whether a new `Delivery` would be equivalent.
     pub(crate) fn is_idle(&self) -> bool {
         self.holders.is_empty()
             && self.checked_out.len() == 0
-            && self.levels.is_empty()
-            && self.purges.is_empty()
-            && self.doomed == 0
-            && self.annotating == 0
-            && self.exempt_from.is_none()
-            && self.due.is_none()
+            && self.extras.levels.is_empty()
+            && self.extras.purges.is_empty()
+            && self.extras.doomed == 0
+            && self.extras.annotating == 0
+            && self.limits.exempt_from.is_none()
+            && self.extras.due.is_none()
             && self.settles.is_empty()
-            && self.returns.is_empty()
-            && self.deaths.is_empty()
+            && self.extras.returns.is_empty()
+            && self.extras.deaths.is_empty()
             && !self.closing
             && !self.active
     }
@@ -340,10 +299,26 @@ impl Delivery {
         }
     }
 
-    pub(crate) fn unpark(&mut self, holder: Holder) {
+    pub(crate) fn unpark(&mut self, holder: Holder, traffic: Traffic) {
         if let Some(slot) = self.holders.find(holder) {
-            self.holders.unpark(slot);
+            self.holders.unpark(slot, traffic);
         }
+    }
+
+    /// Lets the consumers of the queue in `slot` overtake the broadcast that has parked them.
+    #[inline]
+    pub(crate) fn expedite(&mut self, slot: u32, backlog: &mut Backlog) {
+        if self.holders.awaits_bulk {
+            self.holders.expedite(slot, backlog);
+        }
+    }
+
+    pub(crate) fn annotation_proposed(&mut self) {
+        self.extras.annotating += 1;
+    }
+
+    pub(crate) fn annotation_applied(&mut self) {
+        self.extras.annotating = self.extras.annotating.saturating_sub(1);
     }
 
     /// Queues a `basic.get`, which [`Delivery::serve`] answers.
@@ -359,7 +334,7 @@ impl Delivery {
         if let Some(state) = self.holders.state_mut(slot) {
             state.waiting += 1;
         }
-        self.gets.push_back(Get {
+        self.extras.gets.push_back(Get {
             slot,
             auto_ack,
             token,
@@ -385,7 +360,7 @@ impl Delivery {
         }
         self.choose_active(queue, context);
         if !self.is_sorted(queue) {
-            self.due = Some(serve.now.wall);
+            self.extras.due = Some(serve.now.wall);
             return;
         }
         self.budget = EXPIRED_PER_STEP;
@@ -395,7 +370,7 @@ impl Delivery {
         if !waits {
             self.end_ttl_exemption(queue);
         }
-        if !self.holders.drains.is_empty() {
+        if !self.holders.extras.drains.is_empty() {
             self.answer_drains(queue, waits, context);
         }
     }
@@ -408,7 +383,7 @@ impl Delivery {
         sessions: &mut Sessions,
         context: &mut Context<'_, Effect>,
     ) -> bool {
-        while let Some(get) = self.gets.front() {
+        while let Some(get) = self.extras.gets.front() {
             let (slot, auto_ack, token) = (get.slot, get.auto_ack, get.token);
             let message = match self.next(queue, serve, context) {
                 Next::Later => return true,
@@ -429,7 +404,7 @@ impl Delivery {
                     Some(delivered)
                 }
             };
-            self.gets.pop_front();
+            self.extras.gets.pop_front();
             let Some(state) = self.holders.state_mut(slot) else {
                 continue;
             };
@@ -458,15 +433,10 @@ impl Delivery {
     ) -> bool {
         let congested = context.pacing.congested;
         let may_park = parking.backlog.may_park(congested);
-        let mut touched = SmallVec::<[u32; 4]>::new();
+        let first_effect = context.effects.len();
         let mut waits = false;
         while let Some((slot, auto_ack)) = self.holders.next_consumer() {
-            if may_park
-                && self.ready(queue) > 0
-                && let Some(state) = self.holders.state(slot)
-                && let Some(why) = parking.backlog.park(parking.queue, state.holder, congested)
-            {
-                self.holders.park_first(why);
+            if may_park && self.ready(queue) > 0 && self.holders.park_first(parking, congested) {
                 continue;
             }
             let holder = (!auto_ack).then_some(slot);
@@ -482,27 +452,11 @@ impl Delivery {
                 }
             };
             self.record_delivery(queue, serve, context.bodies, &delivered, requeued, holder);
-            if self.holders.give(slot, delivered) {
-                touched.push(slot);
-            }
+            self.holders
+                .give(slot, (queue.id, delivered), context.effects, first_effect);
         }
         // Congestion must not let a message expire that a consumer was ready for.
-        waits |= self.holders.delayed > 0 && touched.is_empty();
-        for slot in touched {
-            let Some(state) = self.holders.state_mut(slot) else {
-                continue;
-            };
-            let Some(consumer) = &mut state.consumer else {
-                continue;
-            };
-            context.effects.push(Effect::Deliver {
-                session: state.holder.session,
-                number: state.holder.number,
-                queue: queue.id,
-                messages: std::mem::take(&mut consumer.batch),
-            });
-        }
-        waits
+        waits || (self.holders.delayed > 0 && context.effects.len() == first_effect)
     }
 
     /// The next message to deliver, with its body. Expired messages before it are evicted.
@@ -520,7 +474,7 @@ impl Delivery {
             if is_settled || self.has_expired(&head, serve.now.wall) {
                 let id = head.id;
                 let Some(budget) = self.budget.checked_sub(1) else {
-                    self.due = Some(serve.now.wall);
+                    self.extras.due = Some(serve.now.wall);
                     return Next::Later;
                 };
                 self.budget = budget;
@@ -533,7 +487,7 @@ impl Delivery {
             if !requeued && serve.logged && !self.is_reserved(id, queue, context) {
                 return Next::Later;
             }
-            if self.annotating > 0 && (requeued || id < serve.suspect) {
+            if (requeued || id < serve.suspect) && self.extras.annotating > 0 {
                 return Next::Later;
             }
             let Some(bytes) = context.bodies.get(message.place, message.len) else {
@@ -552,8 +506,8 @@ impl Delivery {
             };
             let mut count = u32::from(message.delivery_count);
             if requeued && let Some(entry) = self.checked_out.get(id) {
-                count =
-                    u32::from(self.requeued.acquired(id)) << 16 | u32::from(entry.delivery_count);
+                count = u32::from(self.extras.requeued.acquired(id)) << 16
+                    | u32::from(entry.delivery_count);
             }
             return Next::Message {
                 delivered: Delivered {
@@ -583,14 +537,12 @@ impl Delivery {
         let state = holder.map_or(State::Leaving, State::Held);
         let round = self.round_of(holder);
         self.seen = self.seen.max(id + 1);
-        if self.waiting_bytes.is_some() {
-            self.take_bytes(queue, id);
-        }
+        self.take_bytes(queue, id);
         if requeued {
-            if !self.requeued.remove(id) {
-                self.levels.remove(id);
+            if !self.extras.requeued.remove(id) {
+                self.extras.levels.remove(id);
             }
-        } else if self.levels.is_empty() || !self.levels.remove(id) {
+        } else if self.extras.levels.is_empty() || !self.extras.levels.remove(id) {
             self.cursor = id + 1;
         }
         if holder.is_none() && !serve.logged {
@@ -619,20 +571,21 @@ impl Delivery {
 
     /// Whether the reservation covers the message. Also extends the reservation in advance.
     fn is_reserved(&mut self, id: u64, queue: &Queue, context: &mut Context<'_, Effect>) -> bool {
-        let ahead = self.reserve_ahead.max(RESERVE_AHEAD);
+        let ahead = self.extras.reserve_ahead.max(RESERVE_AHEAD);
         let reserved = id < queue.reserved;
-        if !reserved && self.reserving > queue.reserved {
+        if !reserved && self.extras.reserving > queue.reserved {
             // The consumers are faster than the log, so later reservations are larger.
-            self.reserve_ahead = (ahead * 2).min(RESERVE_AHEAD_MAX);
+            self.extras.reserve_ahead = (ahead * 2).min(RESERVE_AHEAD_MAX);
             context.urgent = true;
-        } else if queue.reserved.saturating_sub(id) < ahead / 2 && self.reserving <= queue.reserved
+        } else if queue.reserved.saturating_sub(id) < ahead / 2
+            && self.extras.reserving <= queue.reserved
         {
             if !reserved {
-                self.reserve_ahead = (ahead * 2).min(RESERVE_AHEAD_MAX);
+                self.extras.reserve_ahead = (ahead * 2).min(RESERVE_AHEAD_MAX);
                 context.urgent = true;
             }
-            self.reserving = queue.reserved.max(id) + ahead;
-            let reserved = MessageId(self.reserving);
+            self.extras.reserving = queue.reserved.max(id) + ahead;
+            let reserved = MessageId(self.extras.reserving);
             let write = |out: &mut _| command::encode_reserve(out, queue.id, reserved);
             context.proposals.push(write);
         }

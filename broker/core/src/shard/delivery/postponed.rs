@@ -72,11 +72,11 @@ impl Delivery {
     ) -> impl Iterator<Item = (u64, &'a MessageRef)> {
         let find = move |id| Some((id, queue.messages.get(id)?));
         let default = queue.rank(0);
-        let mut ranked = self.levels.iter().peekable();
+        let mut ranked = self.extras.levels.iter().peekable();
         let mut unranked = queue
             .messages
             .range(self.cursor..=u64::MAX)
-            .filter(move |(id, message)| message.band == 0 && !self.skipped.contains(*id))
+            .filter(move |(id, message)| message.band == 0 && !self.extras.skipped.contains(*id))
             .peekable();
         let merged = std::iter::from_fn(move || {
             let next = match ranked.peek() {
@@ -86,6 +86,6 @@ impl Delivery {
             };
             next.or_else(|| find(ranked.next()?.1))
         });
-        self.requeued.iter().filter_map(find).chain(merged)
+        self.extras.requeued.iter().filter_map(find).chain(merged)
     }
 }

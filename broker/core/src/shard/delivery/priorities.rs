@@ -12,6 +12,8 @@ use super::Delivery;
 pub(super) struct PriorityLevels(BTreeMap<u8, BTreeSet<u64>>);
 
 impl PriorityLevels {
+    pub(super) const NONE: Self = Self(BTreeMap::new());
+
     #[inline]
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
@@ -86,13 +88,16 @@ pub(super) struct Unsorted {
 impl Delivery {
     /// Starts to rebuild the levels from the queue's messages.
     pub(super) fn sort_from_start(&mut self, below: u64) {
-        self.unsorted = Some(Unsorted { next: 0, below });
+        self.extras.unsorted = Some(Unsorted { next: 0, below });
     }
 
     /// Adds the next messages to their levels. Returns true once all are added, which deliveries
     /// wait for.
     pub(crate) fn is_sorted(&mut self, queue: &Queue) -> bool {
-        let Some(Unsorted { next, below }) = &mut self.unsorted else {
+        let Some(extras) = self.extras.allocated_mut() else {
+            return true;
+        };
+        let Some(Unsorted { next, below }) = &mut extras.unsorted else {
             return true;
         };
         let mut messages = queue.messages.range(*next..=u64::MAX);
@@ -100,12 +105,12 @@ impl Delivery {
             *next = id + 1;
             let has_rank = message.band != 0 || id < *below;
             if has_rank && self.checked_out.get(id).is_none() {
-                self.levels.insert(queue.rank(message.band), id);
+                extras.levels.insert(queue.rank(message.band), id);
             }
         }
         let is_done = messages.next().is_none();
         if is_done {
-            self.unsorted = None;
+            extras.unsorted = None;
         }
         is_done
     }

@@ -12,7 +12,7 @@ use crate::shard::queue::Queue;
 use crate::shard::queue::dead::DeathReason;
 
 use super::checked_out::State;
-use super::settling::add_to_runs;
+use super::settling::{Runs, add_to_runs};
 use super::{Delivery, ServeContext, Sessions, reply};
 
 /// The maximum number of ids per purge command. This keeps its list of runs short, and lets other
@@ -52,7 +52,7 @@ impl Delivery {
     ) {
         self.wake(queue, Instant(u64::MAX), &mut { u64::MAX });
         let messages = self.ready(queue);
-        let mut kept = Vec::new();
+        let mut kept = Runs::default();
         let mut back = 0;
         self.checked_out.for_range(0..=u64::MAX, |id, entry| {
             if entry.state == State::Requeued {
@@ -62,18 +62,20 @@ impl Delivery {
                 add_to_runs(&mut kept, id);
             }
         });
-        self.doomed += messages - back;
+        self.extras.doomed += messages - back;
         self.leaving += back;
-        self.waiting_bytes = self.waiting_bytes.map(|_| 0);
-        self.requeued.clear();
-        self.levels.clear();
-        self.unsorted = None;
+        if self.knows_bytes() {
+            self.limits.waiting_bytes = Some(0);
+        }
+        self.extras.requeued.clear();
+        self.extras.levels.clear();
+        self.extras.unsorted = None;
         self.cursor = queue.next;
-        self.purges.push_back(Purge {
+        self.extras.purges.push_back(Purge {
             next: queue.messages.first_from(0).map_or(1, |(id, _)| id),
             in_flight_end: None,
             end: queue.next,
-            kept: kept.into(),
+            kept: kept.iter().copied().collect(),
             messages,
             requester,
             token,
@@ -108,7 +110,7 @@ impl Delivery {
         }
         self.propose(queue, context);
         // An empty purge follows the settles through the log, and triggers the response.
-        self.purges.push_back(Purge {
+        self.extras.purges.push_back(Purge {
             next: queue.next,
             in_flight_end: None,
             end: queue.next,
@@ -124,6 +126,7 @@ impl Delivery {
     /// Proposes the next command of the oldest purge, unless one is in flight.
     pub(super) fn propose_purge(&mut self, queue: &Queue, context: &mut Context<'_, Effect>) {
         let Some(purge) = self
+            .extras
             .purges
             .front_mut()
             .filter(|it| it.in_flight_end.is_none())
@@ -151,6 +154,7 @@ impl Delivery {
     /// propose.
     pub(crate) fn purged(&mut self, end: u64, effects: &mut Vec<Effect>) -> bool {
         let Some(purge) = self
+            .extras
             .purges
             .front_mut()
             .filter(|it| it.in_flight_end == Some(end))
@@ -167,8 +171,8 @@ impl Delivery {
             purge.token,
             Reply::Purged { messages },
         ));
-        self.purges.pop_front();
-        !self.purges.is_empty()
+        self.extras.purges.pop_front();
+        !self.extras.purges.is_empty()
     }
 
     /// Stops deliveries and proposes to close the queue. `if_next` is as in the close command.
@@ -180,17 +184,17 @@ impl Delivery {
         context: &mut Context<'_, Effect>,
     ) {
         self.closing = true;
-        self.close = Some((unused, if_next));
+        self.extras.close = Some((unused, if_next));
         self.propose_close(queue, context);
     }
 
     /// Proposes a pending close once all dead messages are routed, because routing needs the
     /// queue's definition.
     pub(super) fn propose_close(&mut self, queue: &Queue, context: &mut Context<'_, Effect>) {
-        if queue.has_unrouted() || !self.deaths.is_empty() {
+        if queue.has_unrouted() || !self.extras.deaths.is_empty() {
             return;
         }
-        if let Some((unused, if_next)) = self.close.take() {
+        if let Some((unused, if_next)) = self.extras.close.take() {
             let write = |out: &mut _| command::encode_close(out, queue.id, unused, if_next);
             context.proposals.push(write);
             context.urgent = true;
@@ -199,12 +203,12 @@ impl Delivery {
 
     /// Records that a command has marked messages as dead.
     pub(crate) fn deaths_applied(&mut self, reason: DeathReason) {
-        self.deaths.applied(reason);
+        self.extras.deaths.applied(reason);
     }
 
     /// Registers a request that is answered when the close is applied.
     pub(crate) fn await_close(&mut self, (requester, token): (SessionId, Token), if_empty: bool) {
-        self.closers.push(Closer {
+        self.extras.closers.push(Closer {
             requester,
             token,
             if_empty,
@@ -219,16 +223,16 @@ impl Delivery {
     /// Handles an `if-empty` close that had no effect, because a message arrived first. If an
     /// unconditional close is waiting too, it is proposed when the queue is served.
     pub(crate) fn not_closed(&mut self, effects: &mut Vec<Effect>) {
-        let refused = self.closers.extract_if(.., |closer| closer.if_empty);
+        let refused = self.extras.closers.extract_if(.., |closer| closer.if_empty);
         effects.extend(refused.map(|it| reply(it.requester, it.token, Reply::NotEmpty)));
-        let unused = self.closers.is_empty();
-        self.closing = !unused || std::mem::take(&mut self.left_unused);
-        self.close = self.closing.then_some((unused, MessageId(0)));
+        let unused = self.extras.closers.is_empty();
+        self.closing = !unused || std::mem::take(&mut self.extras.left_unused);
+        self.extras.close = self.closing.then_some((unused, MessageId(0)));
     }
 
     /// Records that an auto-delete queue has lost its last consumer during a close that may fail.
     pub(crate) fn leave_unused(&mut self) {
-        self.left_unused = true;
+        self.extras.left_unused = true;
     }
 
     /// Cancels the consumers and answers all requests of a queue that is closed or dropped.
@@ -245,12 +249,12 @@ impl Delivery {
                 });
             }
         }
-        for get in &self.gets {
+        for get in &self.extras.gets {
             if let Some(state) = self.holders.state(get.slot) {
                 effects.push(reply(state.holder.session, get.token, Reply::NoQueue));
             }
         }
-        for purge in &self.purges {
+        for purge in &self.extras.purges {
             let messages = purge.messages;
             effects.push(reply(
                 purge.requester,
@@ -258,7 +262,7 @@ impl Delivery {
                 Reply::Purged { messages },
             ));
         }
-        for closer in self.closers {
+        for closer in &self.extras.closers {
             let reply = reply(closer.requester, closer.token, Reply::Closed { messages });
             effects.push(reply);
         }

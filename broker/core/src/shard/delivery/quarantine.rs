@@ -25,14 +25,14 @@ impl Delivery {
         self.held += 1;
         let state = State::Held(slot);
         if requeued {
-            if !self.requeued.remove(id) {
-                self.levels.remove(id);
+            if !self.extras.requeued.remove(id) {
+                self.extras.levels.remove(id);
             }
             if let Some(entry) = self.checked_out.get_mut(id) {
                 entry.state = state;
             }
         } else {
-            if self.levels.is_empty() || !self.levels.remove(id) {
+            if self.extras.levels.is_empty() || !self.extras.levels.remove(id) {
                 self.cursor = id + 1;
             }
             self.checked_out
@@ -46,7 +46,7 @@ impl Delivery {
             return;
         };
         self.forget_bytes();
-        let requeued = &mut self.requeued;
+        let requeued = &mut self.extras.requeued;
         let mut count = 0;
         self.checked_out.for_range(ids, |id, entry| {
             if entry.state == State::Held(slot) {

@@ -23,6 +23,14 @@ pub(super) struct Requeued {
 }
 
 impl Requeued {
+    pub(super) const NONE: Self = Self {
+        turns: BTreeMap::new(),
+        keys: BTreeMap::new(),
+        returns: 0,
+        acquired: BTreeMap::new(),
+        asked: BTreeMap::new(),
+    };
+
     /// Requeues a message at its original position.
     pub(super) fn insert(&mut self, id: u64) {
         self.turns.insert(id, id);
@@ -64,6 +72,11 @@ impl Requeued {
     #[inline]
     pub(super) fn is_empty(&self) -> bool {
         self.turns.is_empty()
+    }
+
+    /// Whether nothing is recorded about any message.
+    pub(super) fn is_unused(&self) -> bool {
+        self.is_empty() && self.acquired.is_empty() && self.asked.is_empty()
     }
 
     pub(super) fn first(&self) -> Option<u64> {

@@ -8,6 +8,8 @@ use std::ops::RangeInclusive;
 pub(super) struct RunSet(BTreeMap<u64, u64>);
 
 impl RunSet {
+    pub(super) const NONE: Self = Self(BTreeMap::new());
+
     #[inline]
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()

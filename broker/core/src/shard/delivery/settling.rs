@@ -5,6 +5,7 @@ use warren_cluster_core::machine::{Bodies, Context};
 
 use crate::ids::{Holder, QueueId, SessionId};
 use crate::shard::command;
+use crate::shard::compact::InlineVec;
 use crate::shard::effect::Effect;
 use crate::shard::input::{Settle, Verdict};
 use crate::shard::queue::Queue;
@@ -12,6 +13,9 @@ use crate::shard::queue::dead::DeathReason;
 
 use super::checked_out::State;
 use super::{Delivery, ServeContext, Sessions, delayed_retry};
+
+/// Runs of message ids, each with its first and last id.
+pub(super) type Runs = InlineVec<(u64, u64)>;
 
 impl Delivery {
     /// Settles those messages of a run that the holder has. Returns true if that leaves a consumer
@@ -64,7 +68,9 @@ impl Delivery {
             return false;
         };
         let stopped = self.holders.stop(slot);
-        self.gets.retain(|get| get.slot != slot);
+        if let Some(extras) = self.extras.allocated_mut() {
+            extras.gets.retain(|get| get.slot != slot);
+        }
         let count = if self.holders.state(slot).is_some_and(|state| state.held > 0) {
             let verdict = Verdict::Requeue { failed };
             self.requeue(queue, slot, 0..=u64::MAX, verdict, serve, bodies)
@@ -86,10 +92,12 @@ impl Delivery {
 
     /// Forgets a message that an applied command has removed.
     pub(crate) fn forget(&mut self, id: u64, queue: QueueId, sessions: &mut Sessions) {
-        self.requeued.forget(id);
+        if let Some(extras) = self.extras.allocated_mut() {
+            extras.requeued.forget(id);
+        }
         let Some(entry) = self.checked_out.remove(id) else {
-            if self.skipped.remove(id) || id < self.cursor {
-                self.doomed -= 1;
+            if self.extras.skipped.remove(id) || id < self.cursor {
+                self.extras.doomed -= 1;
             } else {
                 self.forget_bytes();
             }
@@ -99,13 +107,13 @@ impl Delivery {
             State::Leaving => self.leaving -= 1,
             State::Requeued => {
                 self.forget_bytes();
-                if !self.requeued.remove(id) {
-                    self.levels.remove(id);
+                if !self.extras.requeued.remove(id) {
+                    self.extras.levels.remove(id);
                 }
             }
             State::AwaitingRetry => {
                 self.forget_bytes();
-                self.awaiting_retry.set(id, None);
+                self.extras.awaiting_retry.set(id, None);
             }
             State::Held(slot) => {
                 self.held -= 1;
@@ -117,8 +125,8 @@ impl Delivery {
 
     /// Proposes the collected closes, purges, settles, dead messages and failure counts.
     pub(crate) fn propose(&mut self, queue: &Queue, context: &mut Context<'_, Effect>) {
-        self.propose_close(queue, context);
-        if !self.purges.is_empty() {
+        if self.extras.allocated().is_some() {
+            self.propose_close(queue, context);
             self.propose_purge(queue, context);
         }
         let deduplicates_while_queued = queue.deduplicates_while_queued();
@@ -129,17 +137,19 @@ impl Delivery {
             let write = |out: &mut _| command::encode_settle(out, queue, runs);
             context.proposals.push_deferrable(write);
             context.urgent |= deduplicates_while_queued;
-            self.settles.clear();
-            self.settles.shrink_to(KEPT_RUNS);
+            self.settles.clear(KEPT_RUNS);
         }
-        self.deaths.propose(queue, context);
-        if !self.returns.is_empty() {
+        let Some(extras) = self.extras.allocated_mut() else {
+            return;
+        };
+        extras.deaths.propose(queue, context);
+        if !extras.returns.is_empty() {
             // The sort is stable, so the newest count of an id stays last.
-            self.returns.sort_by_key(|run| run.0);
-            let runs = newest(&self.returns);
+            extras.returns.sort_by_key(|run| run.0);
+            let runs = newest(&extras.returns);
             let write = |out: &mut _| command::encode_return(out, queue, &runs);
             context.proposals.push(write);
-            self.returns = Vec::new();
+            extras.returns = Vec::new();
         }
     }
 
@@ -161,7 +171,7 @@ impl Delivery {
     /// Marks the holder's messages in `ids` for dead-lettering. Returns their number.
     fn mark_dead(&mut self, slot: u32, ids: std::ops::RangeInclusive<u64>) -> u32 {
         let mut count = 0;
-        let deaths = &mut self.deaths;
+        let deaths = &mut self.extras.deaths;
         self.checked_out.for_range(ids, |id, entry| {
             if entry.state == State::Held(slot) {
                 entry.state = State::Leaving;
@@ -182,18 +192,20 @@ impl Delivery {
         bodies: &mut dyn Bodies,
     ) -> u32 {
         let mut count = 0;
-        let mut runs = Vec::new();
-        let requeued = &mut self.requeued;
+        let mut runs = Runs::default();
+        let mut extras = self.extras.allocated_mut();
         self.checked_out.remove_range(ids, |id, entry| {
             let picked = entry.state == State::Held(slot);
             if picked {
                 count += 1;
-                requeued.forget(id);
+                if let Some(extras) = &mut extras {
+                    extras.requeued.forget(id);
+                }
                 add_to_runs(&mut runs, id);
             }
             picked
         });
-        for (first, last) in runs {
+        for &(first, last) in runs.iter() {
             queue.remove(first..=last, bodies, |_| {});
         }
         count
@@ -218,14 +230,15 @@ impl Delivery {
         let limit = options.and_then(|it| it.delivery_limit);
         let retry = options.and_then(|it| it.delayed_retry).filter(|_| was_sent);
         let counted_from = queue.counted_from();
-        let mut over_limit = Vec::new();
+        let mut over_limit = Runs::default();
         // In a classic queue, a requeued message returns to its position among the priorities.
         let is_quorum = queue.is_quorum();
         let by_rank = queue.has_levels && !is_quorum;
-        let (requeued, levels) = (&mut self.requeued, &mut self.levels);
-        let returns = &mut self.returns;
-        let mut waiting_bytes = self.waiting_bytes;
-        let awaiting_retry = &mut self.awaiting_retry;
+        let extras = &mut *self.extras;
+        let (requeued, levels) = (&mut extras.requeued, &mut extras.levels);
+        let awaiting_retry = &mut extras.awaiting_retry;
+        let limits = self.limits.allocated_mut();
+        let mut waiting_bytes = limits.and_then(|it| it.waiting_bytes.as_mut());
         self.checked_out.for_range(ids, |id, entry| {
             if entry.state != State::Held(slot) {
                 return;
@@ -246,11 +259,11 @@ impl Delivery {
                 entry.delivery_count = failures;
                 match is_over_limit {
                     true => add_to_runs(&mut over_limit, id),
-                    false => add_counted(returns, id, failures),
+                    false => add_counted(&mut extras.returns, id, failures),
                 }
             }
             if let Some(bytes) = &mut waiting_bytes {
-                *bytes += queue.counted_len(id);
+                **bytes += queue.counted_len(id);
             }
             if delay > 0 {
                 entry.state = State::AwaitingRetry;
@@ -264,9 +277,8 @@ impl Delivery {
                 None => requeued.insert(id),
             }
         });
-        self.waiting_bytes = waiting_bytes;
         if count > 0 {
-            self.finish_requeue(queue, span, over_limit, serve, bodies);
+            self.finish_requeue(queue, span, &over_limit, serve, bodies);
         }
         count
     }
@@ -277,17 +289,17 @@ impl Delivery {
         &mut self,
         queue: &mut Queue,
         span: (u64, u64),
-        over_limit: Vec<(u64, u64)>,
+        over_limit: &[(u64, u64)],
         serve: ServeContext,
         bodies: &mut dyn Bodies,
     ) {
         if !serve.logged {
-            for (first, last, failures) in std::mem::take(&mut self.returns) {
+            for (first, last, failures) in std::mem::take(&mut self.extras.returns) {
                 queue.set_delivery_count(first..=last, failures);
             }
         }
         self.watch_expiry(queue, span.0..=span.1);
-        for run in over_limit {
+        for &run in over_limit {
             self.evict(queue, run, Some(DeathReason::DeliveryLimit), serve, bodies);
         }
     }
@@ -297,12 +309,12 @@ impl Delivery {
 const KEPT_RUNS: usize = 64;
 
 /// Extends the last run by an id, or starts a new run.
-pub(super) fn add_to_runs(runs: &mut Vec<(u64, u64)>, id: u64) {
+pub(super) fn add_to_runs(runs: &mut Runs, id: u64) {
     add_run(runs, (id, id));
 }
 
 /// Like [`add_to_runs`], for a run of ids.
-pub(super) fn add_run(runs: &mut Vec<(u64, u64)>, (first, last): (u64, u64)) {
+pub(super) fn add_run(runs: &mut Runs, (first, last): (u64, u64)) {
     match runs.last_mut() {
         Some(run) if run.1 + 1 == first => run.1 = last,
         _ => runs.push((first, last)),
@@ -317,7 +329,10 @@ fn add_counted(runs: &mut Vec<(u64, u64, u16)>, id: u64, count: u16) {
 }
 
 /// Sorts runs that do not overlap, and merges adjacent ones.
-pub(super) fn merge(runs: &mut Vec<(u64, u64)>) {
+pub(super) fn merge(runs: &mut Runs) {
+    let Some(runs) = runs.heap_mut() else {
+        return;
+    };
     if !runs.is_sorted() {
         runs.sort_unstable();
     }

@@ -26,8 +26,8 @@ impl Delivery {
         } else if let Some(holder) = wanted {
             // The previous consumer gets no messages while the change is in flight.
             self.holders.set_paused(true);
-            if self.activating != Some(holder) {
-                self.activating = Some(holder);
+            if self.extras.activating != Some(holder) {
+                self.extras.activating = Some(holder);
                 let write = |out: &mut _| command::encode_activate(out, queue.id, holder);
                 context.proposals.push(write);
                 context.urgent = true;
@@ -37,8 +37,8 @@ impl Delivery {
 
     /// Activates the consumer that an applied command names.
     pub(crate) fn activated(&mut self, holder: Holder) {
-        if self.activating == Some(holder) {
-            self.activating = None;
+        if self.extras.activating == Some(holder) {
+            self.extras.activating = None;
         }
         self.holders.activate(Some(holder));
     }

@@ -181,7 +181,7 @@ impl Shard {
                 continue;
             };
             match turn.consumer {
-                Some(holder) => delivery.unpark(holder),
+                Some(holder) => delivery.unpark(holder, turn.traffic),
                 None => delivery.is_deferred = false,
             }
             let before = context.effects.len();

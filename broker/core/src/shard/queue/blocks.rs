@@ -6,16 +6,18 @@
 //!   own block, and a block uses at most four times the size of its live records.
 //! - Every block in `sealed` has a live record, and block numbers ascend up to the tail.
 //! - No record that is watched for expiry is due before its block's `due`.
-//! - An empty store keeps capacity for only a few records.
+//! - An empty store keeps capacity for only a few records, and a single record needs no allocation.
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 
+use crate::shard::compact::InlineVec;
+
 /// The number of consecutive ids that a block covers.
 pub(crate) const BLOCK_IDS: u64 = 1024;
 
-/// The capacity that an empty tail keeps, so that a queue that alternates between zero and one
-/// message does not allocate each time.
+/// The capacity that an empty tail keeps, so that a queue that alternates between zero and a few
+/// messages does not allocate each time.
 const KEPT_CAPACITY: usize = 8;
 
 /// The minimum length of a block that is worth compacting.
@@ -49,30 +51,41 @@ pub(crate) struct Block<T> {
     head: u16,
     live: u16,
     /// The records, sorted by offset. Removed records keep their positions.
-    items: Vec<T>,
+    items: InlineVec<T>,
 }
 
 /// All records of one queue.
 #[derive(Clone, Debug)]
 pub(crate) struct Blocks<T> {
-    sealed: VecDeque<Block<T>>,
+    sealed: Option<Box<Sealed<T>>>,
     tail: Block<T>,
+}
+
+/// The blocks before the tail. There is at least one.
+#[derive(Clone, Debug)]
+struct Sealed<T> {
+    blocks: VecDeque<Block<T>>,
     live: u64,
 }
 
 impl<T> Default for Blocks<T> {
     fn default() -> Self {
         Self {
-            sealed: VecDeque::new(),
-            tail: Block {
-                number: 0,
-                epoch: 0,
-                due: NEVER,
-                head: 0,
-                live: 0,
-                items: Vec::new(),
-            },
+            sealed: None,
+            tail: Block::new(0, 0),
+        }
+    }
+}
+
+impl<T> Block<T> {
+    fn new(number: u64, epoch: u32) -> Self {
+        Self {
+            number,
+            epoch,
+            due: NEVER,
+            head: 0,
             live: 0,
+            items: InlineVec::default(),
         }
     }
 }
@@ -87,6 +100,14 @@ fn offset_of(id: u64) -> u16 {
 
 fn is_removed<T: Record>(item: &T) -> bool {
     item.offset() & GONE != 0
+}
+
+fn search<T: Record>(items: &[T], offset: u16) -> Result<usize, usize> {
+    // A consumer that has caught up asks for the id after the last one.
+    if items.last().is_some_and(|it| it.offset() & !GONE < offset) {
+        return Err(items.len());
+    }
+    items.binary_search_by_key(&offset, |item| item.offset() & !GONE)
 }
 
 impl<T: Record> Block<T> {
@@ -111,17 +132,15 @@ impl<T: Record> Block<T> {
     // Inlined because it runs several times for each message.
     #[inline(always)]
     fn position(&self, offset: u16) -> Result<usize, usize> {
-        let Some(first) = self.items.first() else {
+        let items = &*self.items;
+        let Some(first) = items.first() else {
             return Err(0);
         };
         let guess = usize::from(offset.wrapping_sub(first.offset() & !GONE));
-        if let Some(item) = self.items.get(guess)
-            && item.offset() & !GONE == offset
-        {
-            return Ok(guess);
+        match items.get(guess) {
+            Some(item) if item.offset() & !GONE == offset => Ok(guess),
+            _ => search(items, offset),
         }
-        self.items
-            .binary_search_by_key(&offset, |item| item.offset() & !GONE)
     }
 
     #[inline(always)]
@@ -146,32 +165,41 @@ impl<T: Record> Block<T> {
         from.max(usize::from(self.head))..to
     }
 
-    fn mark_removed(&mut self, at: usize) -> T {
-        let item = self.items[at];
-        self.items[at].set_offset(item.offset() | GONE);
+    #[inline(always)]
+    fn remove(&mut self, offset: u16) -> Option<T> {
+        let at = self.find(offset)?;
+        let item = &mut self.items[at];
+        let removed = *item;
+        item.set_offset(offset | GONE);
         self.live -= 1;
-        item
+        self.compact();
+        Some(removed)
+    }
+
+    /// The first record at or after this index of `items`.
+    #[inline(always)]
+    fn first_at(&self, from: usize) -> Option<(u64, &T)> {
+        let items = self.items.get(from.max(usize::from(self.head))..)?;
+        let item = items.iter().find(|item| !is_removed(*item))?;
+        Some((self.number * BLOCK_IDS + u64::from(item.offset()), item))
     }
 
     /// Advances the head and frees memory after a removal.
     fn compact(&mut self) {
         if self.live == 0 {
             self.head = 0;
-            self.items.clear();
-            if self.items.capacity() > KEPT_CAPACITY {
-                self.items = Vec::new();
-            }
+            self.items.clear(KEPT_CAPACITY);
             return;
         }
-        let dead = self.items[usize::from(self.head)..]
-            .iter()
-            .take_while(|item| is_removed(*item))
-            .count();
-        self.head += dead as u16;
-        if self.items.len() >= COMPACT_MIN && usize::from(self.live) * 4 < self.items.len() {
-            self.items.retain(|item| !is_removed(item));
-            if self.items.capacity() > SHRINK_MIN {
-                self.items.shrink_to(usize::from(self.live) * 2);
+        let Some(items) = self.items.heap_mut() else {
+            return;
+        };
+        let rest = items[usize::from(self.head)..].iter();
+        self.head += rest.take_while(|item| is_removed(*item)).count() as u16;
+        if items.len() >= COMPACT_MIN && usize::from(self.live) * 4 < items.len() {
+            items.retain(|item| !is_removed(item));
+            if items.capacity() > SHRINK_MIN {
+                items.shrink_to(usize::from(self.live) * 2);
             }
             self.head = 0;
         }
@@ -181,7 +209,7 @@ impl<T: Record> Block<T> {
 impl<T: Record> Blocks<T> {
     /// The number of live records.
     pub(crate) fn len(&self) -> u64 {
-        self.live
+        u64::from(self.tail.live) + self.sealed.as_ref().map_or(0, |it| it.live)
     }
 
     /// Appends a record. If it starts a new block, the block gets this `epoch`.
@@ -203,33 +231,21 @@ impl<T: Record> Blocks<T> {
         item.set_offset(offset);
         self.tail.items.push(item);
         self.tail.live += 1;
-        self.live += 1;
     }
 
     /// Starts a new tail, because the tail is empty or covers lower ids.
     fn begin_block(&mut self, number: u64, epoch: u32) {
         if self.tail.live == 0 {
-            self.tail.items.clear();
-            // A queue's first block starts with space for only one record, because a broadcast puts
-            // one record into each of a million little-used queues.
-            self.tail.items.reserve_exact(usize::from(number == 0));
-            self.tail.head = 0;
             self.tail.number = number;
             self.tail.epoch = epoch;
             self.tail.due = NEVER;
         } else {
             assert!(number > self.tail.number, "records come in ascending order");
-            let next = Block {
-                number,
-                epoch,
-                due: NEVER,
-                head: 0,
-                live: 0,
-                items: Vec::new(),
-            };
-            let mut full = std::mem::replace(&mut self.tail, next);
-            full.items.shrink_to_fit();
-            self.sealed.push_back(full);
+            let mut full = std::mem::replace(&mut self.tail, Block::new(number, epoch));
+            if let Some(items) = full.items.heap_mut() {
+                items.shrink_to_fit();
+            }
+            self.seal(self.tail_index(), full);
         }
     }
 
@@ -245,7 +261,6 @@ impl<T: Record> Blocks<T> {
             item.set_offset(offset);
             tail.items.push(item);
             tail.live += 1;
-            self.live += 1;
             return;
         }
         self.insert_anywhere(id, item, epoch);
@@ -254,7 +269,7 @@ impl<T: Record> Blocks<T> {
     fn insert_anywhere(&mut self, id: u64, mut item: T, epoch: u32) {
         let (number, offset) = (number_of(id), offset_of(id));
         let last = match self.tail.live {
-            0 => self.sealed.back().map(|block| block.number),
+            0 => self.sealed().next_back().map(|block| block.number),
             _ => Some(self.tail.number),
         };
         if last.is_none_or(|last| number > last) {
@@ -262,15 +277,7 @@ impl<T: Record> Blocks<T> {
             return;
         }
         let index = self.locate(number).unwrap_or_else(|index| {
-            let block = Block {
-                number,
-                epoch,
-                due: NEVER,
-                head: 0,
-                live: 0,
-                items: Vec::new(),
-            };
-            self.sealed.insert(index, block);
+            self.seal(index, Block::new(number, epoch));
             index
         });
         let block = self.block_mut(index);
@@ -288,12 +295,14 @@ impl<T: Record> Blocks<T> {
         };
         block.head = block.head.min(at as u16);
         block.live += 1;
-        self.live += 1;
+        if let Some(sealed) = self.sealed_with(index) {
+            sealed.live += 1;
+        }
     }
 
     /// The earliest `due` time of all blocks.
     pub(crate) fn next_due(&self) -> Option<u64> {
-        let sealed = self.sealed.iter().map(|block| block.due);
+        let sealed = self.sealed().map(|block| block.due);
         let tail = if self.tail.live > 0 {
             self.tail.due
         } else {
@@ -330,49 +339,50 @@ impl<T: Record> Blocks<T> {
     }
 
     pub(crate) fn get(&self, id: u64) -> Option<&T> {
-        let block = self.block(self.locate(number_of(id)).ok()?);
+        let block = self.block_of(id)?;
         let at = block.find(offset_of(id))?;
         Some(&block.items[at])
     }
 
     pub(crate) fn get_mut(&mut self, id: u64) -> Option<&mut T> {
-        let index = self.locate(number_of(id)).ok()?;
-        let block = self.block_mut(index);
+        let block = match number_of(id) {
+            number if number == self.tail.number => &mut self.tail,
+            number => {
+                let sealed = self.sealed.as_mut()?;
+                let index = sealed.locate(number).ok()?;
+                &mut sealed.blocks[index]
+            }
+        };
         let at = block.find(offset_of(id))?;
         Some(&mut block.items[at])
     }
 
     pub(crate) fn remove(&mut self, id: u64) -> Option<T> {
-        let index = self.locate(number_of(id)).ok()?;
-        let block = self.block_mut(index);
-        let at = block.find(offset_of(id))?;
-        let item = block.mark_removed(at);
-        block.compact();
-        self.live -= 1;
-        self.forget_if_empty(index);
+        if number_of(id) == self.tail.number {
+            return self.tail.remove(offset_of(id));
+        }
+        let sealed = self.sealed.as_mut()?;
+        let index = sealed.locate(number_of(id)).ok()?;
+        let block = &mut sealed.blocks[index];
+        let item = block.remove(offset_of(id))?;
+        sealed.live -= 1;
+        if block.live == 0 {
+            self.remove_sealed(index);
+        }
         Some(item)
     }
 
     /// The first record whose id is `id` or greater.
     pub(crate) fn first_from(&self, id: u64) -> Option<(u64, &T)> {
-        let number = number_of(id);
-        let mut index = self.locate(number).unwrap_or_else(|index| index);
-        while index <= self.sealed.len() {
-            let block = self.block(index);
-            let from = if block.number == number {
-                block.position(offset_of(id)).unwrap_or_else(|at| at)
-            } else {
-                0
-            };
-            let from = from.max(usize::from(block.head)).min(block.items.len());
-            if block.number >= number
-                && let Some(item) = block.items[from..].iter().find(|item| !is_removed(*item))
-            {
-                return Some((block.number * BLOCK_IDS + u64::from(item.offset()), item));
-            }
-            index += 1;
+        if let Some(block) = self.block_of(id)
+            && let Some(found) =
+                block.first_at(block.position(offset_of(id)).unwrap_or_else(|at| at))
+        {
+            return Some(found);
         }
-        None
+        let next = number_of(id) + 1;
+        let block = self.block(self.locate(next).unwrap_or_else(|index| index));
+        block.first_at(0).filter(|_| block.number >= next)
     }
 
     /// Calls `each` for every record in `ids`, ascending.
@@ -390,7 +400,7 @@ impl<T: Record> Blocks<T> {
             return;
         }
         let mut index = self.start(&ids);
-        while index <= self.sealed.len() {
+        while index <= self.tail_index() {
             let block = self.block_mut(index);
             if block.number > number_of(*ids.end()) {
                 break;
@@ -413,26 +423,32 @@ impl<T: Record> Blocks<T> {
         mut pick: impl FnMut(u64, &T) -> bool,
     ) {
         let mut index = self.start(&ids);
-        while index <= self.sealed.len() {
+        while index <= self.tail_index() {
             let block = self.block_mut(index);
             if block.number > number_of(*ids.end()) {
                 break;
             }
             let base = block.number * BLOCK_IDS;
-            let before = block.live;
-            for at in block.span(&ids) {
-                let item = &block.items[at];
+            let span = block.span(&ids);
+            let mut removed = 0;
+            for item in block.items.get_mut(span).unwrap_or_default() {
                 if !is_removed(item) && pick(base + u64::from(item.offset()), item) {
-                    block.mark_removed(at);
+                    item.set_offset(item.offset() | GONE);
+                    removed += 1;
                 }
             }
-            let removed = before - block.live;
             if removed > 0 {
+                block.live -= removed;
                 block.compact();
             }
-            self.live -= u64::from(removed);
-            if !self.forget_if_empty(index) {
-                index += 1;
+            let is_empty = block.live == 0;
+            let Some(sealed) = self.sealed_with(index) else {
+                break;
+            };
+            sealed.live -= u64::from(removed);
+            match is_empty {
+                true => self.remove_sealed(index),
+                false => index += 1,
             }
         }
     }
@@ -440,7 +456,7 @@ impl<T: Record> Blocks<T> {
     /// All records in `ids` with their ids, ascending.
     pub(crate) fn range(&self, ids: RangeInclusive<u64>) -> impl Iterator<Item = (u64, &T)> {
         let first = self.start(&ids);
-        let blocks = (first..=self.sealed.len()).map(|index| self.block(index));
+        let blocks = (first..=self.tail_index()).map(|index| self.block(index));
         blocks
             .take_while({
                 let last = number_of(*ids.end());
@@ -454,7 +470,8 @@ impl<T: Record> Blocks<T> {
     pub(crate) fn blocks_from(&mut self, number: u64) -> impl Iterator<Item = &mut Block<T>> {
         let first = self.locate(number).unwrap_or_else(|index| index);
         let tail = std::iter::once(&mut self.tail);
-        let blocks = self.sealed.iter_mut().chain(tail).skip(first);
+        let sealed = self.sealed.as_mut().map(|it| it.blocks.iter_mut());
+        let blocks = sealed.unwrap_or_default().chain(tail).skip(first);
         blocks.filter(move |block| block.live > 0 && block.number >= number)
     }
 
@@ -465,29 +482,22 @@ impl<T: Record> Blocks<T> {
         if items.is_empty() {
             return true;
         }
-        let live = items.len() as u16;
         let block = Block {
-            number,
-            epoch: 0,
-            due: NEVER,
-            head: 0,
-            live,
-            items,
+            live: items.len() as u16,
+            items: items.into(),
+            ..Block::new(number, 0)
         };
         match self.locate(number) {
-            Ok(_) if self.live > 0 && (self.tail.live > 0 || number != self.tail.number) => {
+            Ok(_) if self.len() > 0 && (self.tail.live > 0 || number != self.tail.number) => {
                 return false;
             }
             _ if self.tail.live == 0 => self.tail = block,
             _ if number > self.tail.number => {
                 let older = std::mem::replace(&mut self.tail, block);
-                self.sealed.push_back(older);
+                self.seal(self.tail_index(), older);
             }
-            index => self
-                .sealed
-                .insert(index.unwrap_or_else(|index| index), block),
+            index => self.seal(index.unwrap_or_else(|index| index), block),
         }
-        self.live += u64::from(live);
         true
     }
 
@@ -502,52 +512,137 @@ impl<T: Record> Blocks<T> {
     #[inline(always)]
     fn locate(&self, number: u64) -> Result<usize, usize> {
         if number == self.tail.number {
-            return Ok(self.sealed.len());
+            return Ok(self.tail_index());
         }
-        self.locate_sealed(number)
-    }
-
-    fn locate_sealed(&self, number: u64) -> Result<usize, usize> {
-        let Some(first) = self.sealed.front() else {
-            return Err(usize::from(number > self.tail.number));
-        };
-        let guess = number.wrapping_sub(first.number);
-        if guess < self.sealed.len() as u64 && self.sealed[guess as usize].number == number {
-            return Ok(guess as usize);
-        }
-        let found = self
-            .sealed
-            .binary_search_by_key(&number, |block| block.number);
+        let found = self.sealed.as_ref().map_or(Err(0), |it| it.locate(number));
         found.map_err(|index| index + usize::from(number > self.tail.number))
     }
 
+    #[inline(always)]
+    fn tail_index(&self) -> usize {
+        self.sealed.as_ref().map_or(0, |it| it.blocks.len())
+    }
+
+    #[inline(always)]
+    fn block_of(&self, id: u64) -> Option<&Block<T>> {
+        if number_of(id) == self.tail.number {
+            return Some(&self.tail);
+        }
+        let sealed = self.sealed.as_ref()?;
+        sealed.blocks.get(sealed.locate(number_of(id)).ok()?)
+    }
+
     fn block(&self, index: usize) -> &Block<T> {
-        self.sealed.get(index).unwrap_or(&self.tail)
+        let sealed = self.sealed.as_ref().and_then(|it| it.blocks.get(index));
+        sealed.unwrap_or(&self.tail)
     }
 
     fn block_mut(&mut self, index: usize) -> &mut Block<T> {
-        if index < self.sealed.len() {
-            &mut self.sealed[index]
-        } else {
-            &mut self.tail
+        let sealed = self.sealed.as_mut().and_then(|it| it.blocks.get_mut(index));
+        sealed.unwrap_or(&mut self.tail)
+    }
+
+    fn sealed(&self) -> impl DoubleEndedIterator<Item = &Block<T>> {
+        self.sealed.iter().flat_map(|it| &it.blocks)
+    }
+
+    /// The sealed blocks, if one of them has this index.
+    fn sealed_with(&mut self, index: usize) -> Option<&mut Sealed<T>> {
+        self.sealed
+            .as_deref_mut()
+            .filter(|it| index < it.blocks.len())
+    }
+
+    fn seal(&mut self, index: usize, block: Block<T>) {
+        let sealed = self.sealed.get_or_insert_with(|| {
+            let blocks = VecDeque::new();
+            Box::new(Sealed { blocks, live: 0 })
+        });
+        sealed.live += u64::from(block.live);
+        sealed.blocks.insert(index, block);
+    }
+
+    /// Removes an empty sealed block, so that the next block has this index.
+    #[cold]
+    fn remove_sealed(&mut self, index: usize) {
+        self.sealed.take_if(|sealed| {
+            sealed.blocks.remove(index);
+            sealed.blocks.is_empty()
+        });
+    }
+
+    #[cfg(test)]
+    pub(crate) fn is_inline(&self) -> bool {
+        self.sealed.is_none() && self.tail.items.is_inline()
+    }
+}
+
+impl<T> Sealed<T> {
+    /// The index of the block with this number, or the index at which to insert it.
+    #[inline(always)]
+    fn locate(&self, number: u64) -> Result<usize, usize> {
+        match self.blocks.front() {
+            // Consumers work on the oldest block.
+            Some(first) if first.number == number => Ok(0),
+            Some(first) if first.number < number => self.search(number, number - first.number),
+            _ => Err(0),
         }
     }
 
-    /// Removes an empty sealed block. Returns true if it did, so that the next block has this
-    /// index.
-    #[inline(always)]
-    fn forget_if_empty(&mut self, index: usize) -> bool {
-        index < self.sealed.len() && self.forget_sealed_if_empty(index)
+    fn search(&self, number: u64, guess: u64) -> Result<usize, usize> {
+        match self.blocks.get(guess as usize) {
+            Some(block) if block.number == number => Ok(guess as usize),
+            _ => self.blocks.binary_search_by_key(&number, |it| it.number),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    impl Record for u16 {
+        fn offset(&self) -> u16 {
+            *self
+        }
+
+        fn set_offset(&mut self, offset: u16) {
+            *self = offset;
+        }
     }
 
-    fn forget_sealed_if_empty(&mut self, index: usize) -> bool {
-        let empty = self.sealed.get(index).is_some_and(|block| block.live == 0);
-        if empty {
-            self.sealed.remove(index);
-            if self.sealed.is_empty() {
-                self.sealed = VecDeque::new();
+    /// The distance between the ids of a test, which puts four into a block.
+    const STRIDE: u64 = BLOCK_IDS / 4;
+
+    proptest! {
+        #[test]
+        fn blocks_behave_like_a_set_of_ids(
+            steps in prop::collection::vec((0..4u8, 0..16u64, 0..8u64), 0..50),
+        ) {
+            let mut blocks = Blocks::<u16>::default();
+            let mut model = BTreeSet::new();
+            for (action, first, more) in steps {
+                let id = first * STRIDE;
+                let last = id + more * STRIDE;
+                if action == 0 {
+                    blocks.remove_range(id..=last, |_, _| true);
+                    model.retain(|it| !(id..=last).contains(it));
+                } else if action > 1 && model.insert(id) {
+                    blocks.insert(id, 0, 0);
+                } else {
+                    prop_assert_eq!(blocks.remove(id).is_some(), model.remove(&id));
+                }
+                prop_assert_eq!(blocks.len(), model.len() as u64);
+                prop_assert!(blocks.range(0..=u64::MAX).map(|it| it.0).eq(model.clone()));
+                prop_assert_eq!(blocks.get(last).is_some(), model.contains(&last));
+                prop_assert_eq!(blocks.get_mut(last).is_some(), model.contains(&last));
+                let next = blocks.first_from(last).map(|it| it.0);
+                prop_assert_eq!(next.as_ref(), model.range(last..).next());
             }
         }
-        empty
     }
 }

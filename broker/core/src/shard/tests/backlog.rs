@@ -1,5 +1,6 @@
 //! Tests that broadcasts and failovers take bounded steps, and that back-pressure loses nothing.
 
+mod footprint;
 mod late_claims;
 
 use warren_cluster_core::batch::Batch;
@@ -118,6 +119,45 @@ fn congested_node_gets_its_deliveries_later_and_ordinary_ones_take_turns() {
     let all = finish(&mut rig);
     assert_eq!(all[0], (NODE, USERS, 1));
     assert_eq!(all[1..], first_message_of_all(NODE));
+}
+
+#[test]
+fn message_for_a_consumer_that_a_broadcast_has_parked_overtakes_the_other_consumers() {
+    for is_paused in [false, true] {
+        let mut rig = users(&QueueOptions::default());
+        let session = SessionId::new(NODE, 1);
+        rig.input(Input::Pause { session, is_paused });
+        rig.pacing.congested = &[NODE];
+        enqueue(&mut rig, 0..USERS);
+        assert_eq!(finish(&mut rig), []);
+        enqueue(&mut rig, [USERS - 1]);
+        assert_eq!(finish(&mut rig), []);
+        let is_paused = false;
+        rig.input(Input::Pause { session, is_paused });
+        rig.pacing.congested = &[];
+        let all = finish(&mut rig);
+        assert_eq!(all[..2], [(NODE, USERS - 1, 1), (NODE, USERS - 1, 2)]);
+        assert_eq!(
+            all[2..],
+            first_message_of_all(NODE)[..usize::from(USERS) - 1]
+        );
+    }
+}
+
+#[test]
+fn consumer_that_has_overtaken_a_broadcast_reuses_its_turn_for_the_next_one() {
+    let mut rig = users(&QueueOptions::default());
+    for id in [2, 4, 6] {
+        rig.pacing.congested = &[NODE];
+        enqueue(&mut rig, 0..USERS);
+        finish(&mut rig);
+        enqueue(&mut rig, [USERS - 1]);
+        rig.pacing.congested = &[];
+        assert!(step(&mut rig).contains(&(NODE, USERS - 1, id)));
+    }
+    let turns = std::iter::from_fn(|| rig.shard.leader.backlog.next(&[]));
+    let holder = consumer(NODE, USERS - 1).holder;
+    assert_eq!(turns.filter(|it| it.consumer == Some(holder)).count(), 1);
 }
 
 #[test]

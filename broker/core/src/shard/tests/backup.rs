@@ -297,7 +297,7 @@ fn restore_takes_each_position_once_and_in_order_and_marks_messages_redelivered(
     attach(&mut rig, holder, queue_of(0), 10);
     rig.commit();
     let delivered = rig.effects.drain(..).flat_map(|effect| match effect {
-        Effect::Deliver { messages, .. } => messages,
+        Effect::Deliver { messages, .. } => messages.into_vec(),
         _ => Vec::new(),
     });
     let facts = delivered.map(|it| (it.message[8], it.redelivered, it.delivery_count));

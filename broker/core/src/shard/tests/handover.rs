@@ -41,7 +41,7 @@ fn some_handed_out() -> Rig {
 fn handed_out(rig: &mut Rig) -> Vec<(u64, bool)> {
     let effects = std::mem::take(&mut rig.effects).into_iter();
     let messages = effects.flat_map(|effect| match effect {
-        Effect::Deliver { messages, .. } => messages,
+        Effect::Deliver { messages, .. } => messages.into_vec(),
         _ => Vec::new(),
     });
     let marked = messages.map(|message| (message.id.0, message.redelivered));

@@ -17,12 +17,16 @@ pub(in crate::shard) struct Deadlines<T, K = QueueId> {
     order: BTreeSet<(T, K)>,
 }
 
+impl<T, K> Deadlines<T, K> {
+    pub(in crate::shard) const NONE: Self = Self {
+        of: BTreeMap::new(),
+        order: BTreeSet::new(),
+    };
+}
+
 impl<T, K> Default for Deadlines<T, K> {
     fn default() -> Self {
-        Self {
-            of: BTreeMap::new(),
-            order: BTreeSet::new(),
-        }
+        Self::NONE
     }
 }
 

@@ -14,7 +14,7 @@ use super::{
     stream,
 };
 use crate::ids::{Holder, MessageId, QueueId, SessionId, Token};
-use crate::shard::effect::{Delivered, Effect, Refusal, Reply};
+use crate::shard::effect::{Delivered, DeliveredList, Effect, Refusal, Reply};
 
 const DELIVER: u8 = 1;
 const GET_RESULT: u8 = 2;
@@ -38,6 +38,13 @@ const PACKED_BYTES: usize = 64 << 10;
 /// # Panics
 /// If an effect is not for a session.
 pub fn encode_effects(effects: &[Effect], out: &mut SendBuffer) -> usize {
+    let first = effects.first().map_or(&[][..], Effect::deliveries);
+    let lengths = first.iter().map(|it| it.message.len());
+    // One allocation then suffices for a single delivery, and for those of a broadcast.
+    out.reserve(
+        lengths.chain(effects.iter().map(|_| HOLDER_BYTES)),
+        DELIVERED_HEAD_BYTES,
+    );
     let mut previous = None;
     for (count, effect) in effects.iter().enumerate() {
         match effect {
@@ -146,6 +153,8 @@ fn holder_of(session: SessionId, number: u32) -> Holder {
     Holder { session, number }
 }
 
+/// The number of bytes that precede the messages for one holder.
+const HOLDER_BYTES: usize = 25;
 /// The number of bytes that precede a delivered message.
 const DELIVERED_HEAD_BYTES: usize = 17;
 
@@ -238,7 +247,7 @@ pub fn decode_effects(bytes: &Bytes) -> Result<Vec<Effect>, Malformed> {
 
 fn read_same(reader: &mut Reader<'_>, previous: &[Delivered]) -> Result<Effect, Malformed> {
     let (queue, Holder { session, number }) = holder(reader)?;
-    let mut messages = previous.to_vec();
+    let mut messages = DeliveredList::from(previous);
     for message in &mut messages {
         (message.id, message.redelivered, message.delivery_count) = delivered_head(reader)?;
     }
@@ -266,8 +275,10 @@ fn read_effect(kind: u8, reader: &mut Reader<'_>, whole: &Bytes) -> Result<Effec
                     queue,
                 });
             }
-            let mut messages = Vec::new();
-            for _ in 0..reader.u32()? {
+            let count = reader.u32()? as usize;
+            let possible = (whole.len() - reader.position()) / DELIVERED_HEAD_BYTES;
+            let mut messages = DeliveredList::with_capacity(count.min(possible));
+            for _ in 0..count {
                 messages.push(delivered(reader, whole)?);
             }
             Effect::Deliver {

@@ -207,7 +207,7 @@ fn effects() -> Vec<Effect> {
             session,
             number: 2,
             queue,
-            messages: vec![message(1, b"one"), message(2, &[7; 4000])],
+            messages: vec![message(1, b"one"), message(2, &[7; 4000])].into(),
         },
         got(None),
         got(Some(message(4, b""))),
@@ -422,7 +422,8 @@ fn consumers_of_a_broadcast_share_one_body_on_the_link_and_in_memory() {
             redelivered: number == 3,
             delivery_count: number,
             message: vec![byte; 100_000].into(),
-        }],
+        }]
+        .into(),
     };
     let effects: Vec<_> = (0..101)
         .map(|it| deliver(it, u8::from(it == 100)))

@@ -108,7 +108,7 @@ impl RowSender {
             && !self.sender.is_full(WINDOW)
             && let Some(bytes) = self.next_chunk()
         {
-            self.sender.push(vec![bytes], 1);
+            self.sender.push([bytes].into(), 1);
         }
         self.transmit(incarnation, now, send);
     }

@@ -181,30 +181,55 @@ fn node_delays_the_acknowledgement_of_effects_only_while_it_has_a_claim() {
 /// The claim does not list such a delivery, so the leader gives its message to another consumer.
 #[test]
 fn deliveries_made_before_a_claim_are_not_sent_after_it() {
-    let (mut replica, mut log) = (replica_of(Stub), Log::blank(log::Options::new(1)));
+    let mut replica = replica_of(Stub);
     replica.serving_term = Some(Term(1));
+    with_resources(|resources| {
+        resources.effects.push(OTHER);
+        assert!(replica.handle_input(OTHER, Incarnation(1), Seq(1), &[Bytes::new()], Instant(0)));
+        replica.route(&mut Vec::new(), resources);
+        assert_eq!(replica.channel_bytes(), 0, "the claim has only arrived");
+
+        resources.effects.extend([OTHER, ME]);
+        assert!(replica.handle_stalled(Version(0), resources).is_ok());
+        assert_eq!(*resources.effects, [ME]);
+
+        resources.effects.push(OTHER);
+        replica.route(&mut Vec::new(), resources);
+        assert!(replica.channel_bytes() > 0, "a later delivery is sent");
+    });
+}
+
+fn with_resources(test: impl FnOnce(&mut StepResources<'_, NodeId>)) {
+    let mut log = Log::blank(log::Options::new(1));
     let mut resources = StepResources {
         now: Now::default(),
-        bodies: log.bodies(replica.shard()),
-        effects: &mut vec![OTHER],
+        bodies: log.bodies(crate::ids::ShardId(1)),
+        effects: &mut Vec::new(),
         mail: &mut Mail::default(),
         definitions_version: Version(0),
         busy_shards: 0,
         bulk_queues: 1,
         effects_per_message: 1,
+        packs_inputs: true,
         limits: &Limits::default(),
         allowance: None,
         checkpoint: None,
     };
-    assert!(replica.handle_input(OTHER, Incarnation(1), Seq(1), &[Bytes::new()], Instant(0)));
-    replica.route(&mut Vec::new(), &mut resources);
-    assert_eq!(replica.channel_bytes(), 0, "the claim has only arrived");
+    test(&mut resources);
+}
 
-    resources.effects.extend([OTHER, ME]);
-    assert!(replica.handle_stalled(Version(0), &mut resources).is_ok());
-    assert_eq!(*resources.effects, [ME]);
-
-    resources.effects.push(OTHER);
-    replica.route(&mut Vec::new(), &mut resources);
-    assert!(replica.channel_bytes() > 0, "a later delivery is sent");
+/// A batch waits for the position of an input, which differs from the number of its item.
+#[test]
+fn inputs_share_items_only_after_the_upgrade_and_are_counted_individually() {
+    for (packs_inputs, items, acked) in [(false, 300, 2), (true, 3, 256)] {
+        let mut replica = replica_of(Stub);
+        replica.client.claimed = Some((Term(1), OTHER));
+        with_resources(|resources| {
+            resources.packs_inputs = packs_inputs;
+            replica.send_all([(); 300].into_iter(), Version(0), resources);
+        });
+        assert_eq!(replica.client.last, Seq(items));
+        replica.client.sender.acked(Seq(2), Instant(0));
+        assert_eq!(replica.client.acked_inputs(), Seq(acked));
+    }
 }

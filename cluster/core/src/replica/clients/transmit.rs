@@ -48,7 +48,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             && let Some(source) = M::Client::source_of(input)
         {
             self.paced
-                .input_delayed(source, Seq(client.last.0 + count as u64 + 1));
+                .input_delayed(source, Seq(client.sent_inputs + count as u64 + 1));
         }
     }
 
@@ -68,7 +68,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             let mut parts = SendBuffer::default();
             let offered = &effects[..effects.len().min(resources.effects_per_message)];
             let count = M::Client::encode_effects(offered, &mut parts);
-            remote.sender.push(parts.take(), count);
+            remote.sender.push(parts.into_parts(), count);
             effects = &effects[count..];
         }
     }
@@ -292,7 +292,7 @@ mod tests {
         let mut node: Replica<Rows, u32> = replica();
         let client = &mut node.client;
         client.claimed = Some((Term(1), OTHER));
-        client.sender.push(Vec::new(), 1);
+        client.sender.push([Bytes::new()].into(), 1);
         assert!(client.lease.holds(NOW));
         let ClientMessage::Ack {
             received,
