@@ -3,8 +3,7 @@
 use warren_protocol::FieldTable;
 use warren_protocol::mqtt::QoS;
 
-use crate::definitions::DestinationKind;
-use crate::definitions::mqtt::{SHARED_PREFIX, subscribed_qos};
+use crate::definitions::mqtt::SHARED_PREFIX;
 use crate::topology::{Queue, Vhost};
 
 /// It lets a publisher's node tell whether the subscriber has to learn of a missed message.
@@ -24,11 +23,10 @@ pub(crate) fn has_guarantee(queue: &Queue, vhost: &Vhost) -> Option<bool> {
     if !queue.is_declared_by_mqtt() {
         return acknowledges(&queue.row.arguments);
     }
-    let mut bindings = vhost.bindings_of_destination(DestinationKind::Queue, &queue.name);
-    Some(bindings.any(|it| is_acknowledged(&it.source, &it.arguments)))
+    Some(vhost.has_subscription(queue, is_acknowledged))
 }
 
 /// Whether a binding of a session's queue routes messages to a subscription above QoS 0.
-fn is_acknowledged(source: &[u8], arguments: &FieldTable) -> bool {
-    !source.starts_with(SHARED_PREFIX) && subscribed_qos(arguments) != QoS::AtMostOnce
+fn is_acknowledged(source: &[u8], qos: QoS) -> bool {
+    !source.starts_with(SHARED_PREFIX) && qos != QoS::AtMostOnce
 }

@@ -7,7 +7,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use sha2::{Digest as _, Sha256};
 use warren_protocol::mqtt::{QoS, SubscriptionOptions};
-use warren_protocol::{FieldTable, FieldValue, Properties, Value};
+use warren_protocol::{Properties, Value};
 
 use crate::splitmix::mix;
 
@@ -243,10 +243,10 @@ pub fn is_session_name(queue: &[u8]) -> bool {
     queue.starts_with(SESSION_PREFIX)
 }
 
-/// The QoS of the subscription that a binding with these arguments records.
-#[must_use]
-pub fn subscribed_qos(arguments: &FieldTable) -> QoS {
-    let options = arguments.get(OPTIONS).and_then(FieldValue::as_i64);
+/// The QoS of the subscription that a binding with these encoded arguments records.
+pub(crate) fn subscribed_qos(arguments: &[u8]) -> QoS {
+    let options = warren_protocol::Table::from_raw(arguments).get(OPTIONS.as_bytes());
+    let options = options.ok().flatten().and_then(|it| it.as_i64());
     let options = options.and_then(|it| SubscriptionOptions::from_byte(it.try_into().ok()?));
     options.map_or(QoS::AtLeastOnce, |it| it.qos)
 }

@@ -2,6 +2,7 @@
 
 use warren_protocol::mqtt::QoS;
 
+use super::binding::BindingRef;
 use super::{Binding, Queue, Topology, Vhost};
 use crate::definitions::mqtt::{
     self, MQTT_SINCE, MqttLimits, StoreLayout, StoreName, StoreOptions, WIDE_LAYOUT_SINCE,
@@ -120,27 +121,50 @@ impl Vhost {
             .map_while(|it| self.mqtt_store(it))
     }
 
+    /// Whether `accepts` is true for the source and the QoS of any binding of a session's queue.
+    /// This runs per message, so it reads the bindings without decoding them.
+    #[must_use]
+    pub fn has_subscription(&self, queue: &Queue, accepts: impl Fn(&[u8], QoS) -> bool) -> bool {
+        let mut bindings = self
+            .bindings
+            .of_destination(DestinationKind::Queue, &queue.name);
+        while let Some(BindingRef { fields, .. }) = bindings.advance() {
+            if accepts(fields.source, mqtt::subscribed_qos(fields.arguments)) {
+                return true;
+            }
+        }
+        false
+    }
+
     /// The queue of the session that has a queue with this name on RabbitMQ.
     #[inline(never)]
     pub(super) fn addressed_session(&self, name: &[u8]) -> Option<&Queue> {
         let (client_id, qos) = mqtt::addressed_client(name)?;
         // A publisher that does not know the QoS may use both names, and expects one delivery.
-        let has_qos =
-            |it: &Binding| mqtt::subscribed_qos(&it.arguments).min(QoS::AtLeastOnce) == qos;
+        let has_qos = |it: QoS| it.min(QoS::AtLeastOnce) == qos;
         if let Some(queue) = self.queue(&mqtt::session_queue(client_id)) {
-            let mut bindings = self.bindings_of_destination(DestinationKind::Queue, &queue.name);
-            return bindings.find(has_qos).map(|_| queue);
+            return self
+                .has_subscription(queue, |_, it| has_qos(it))
+                .then_some(queue);
         }
         // The queue of the client's previous connection may still exist.
         let start = [mqtt::SESSION_PREFIX, client_id, b"-"].concat();
-        let generated = self
+        let mut generated = self
             .bindings
             .of_queues_like(&start, mqtt::GENERATED_BYTES - 1);
-        let bindings = generated.decoded(&self.name).filter(has_qos);
-        // The queue of another client's persistent session can have a name of the same form.
-        let queues = bindings.filter_map(|it| Some((it.version, self.queue(&it.destination)?)));
-        let clean = queues.filter(|it| it.1.row.is_exclusive() && it.1.is_declared_by_mqtt());
-        clean.max_by_key(|it| it.0).map(|it| it.1)
+        let (mut newest, mut found) = (None, None);
+        while let Some(binding) = generated.advance() {
+            // The queue of another client's persistent session can have a name of the same form.
+            if Some(binding.version) > newest
+                && has_qos(mqtt::subscribed_qos(binding.fields.arguments))
+                && let Some(queue) = self.queue(binding.fields.destination)
+                && queue.row.is_exclusive()
+                && queue.is_declared_by_mqtt()
+            {
+                (newest, found) = (Some(binding.version), Some(queue));
+            }
+        }
+        found
     }
 }
 

@@ -22,6 +22,32 @@ fn keys(bindings: impl Iterator<Item = Binding>) -> Vec<String> {
 }
 
 #[test]
+fn subscription_has_the_qos_of_its_arguments_or_else_qos_1() {
+    use warren_protocol::mqtt::QoS;
+
+    let options = |byte: i64| {
+        FieldTable::new().with(crate::definitions::mqtt::OPTIONS, FieldValue::Long(byte))
+    };
+    for (arguments, expected) in [
+        (options(0), QoS::AtMostOnce),
+        (options(1), QoS::AtLeastOnce),
+        (FieldTable::new(), QoS::AtLeastOnce),
+    ] {
+        let mut world = World::new();
+        world.queue(RowStore::Replicated, "q", true);
+        let binding = Bound {
+            arguments,
+            ..bound("amq.topic", "q", "a")
+        };
+        world.bind(RowStore::Replicated, &binding, true);
+        let vhost = world.topology.vhost("/").expect("every world has it");
+        let queue = vhost.queue(b"q").expect("it was declared");
+        assert!(vhost.has_subscription(queue, |_, qos| qos == expected));
+        assert!(!vhost.has_subscription(queue, |_, qos| qos != expected));
+    }
+}
+
+#[test]
 fn every_vhost_has_the_predeclared_exchanges() {
     let world = World::new();
     let vhost = world.topology.vhost("/").expect("it is there");
