@@ -14,6 +14,7 @@ use warren_protocol::FieldTable;
 use super::{AUTHOR_HEADER, emit, named, with_policy};
 use crate::definitions::{PolicyKind, QueueKind};
 use crate::dispatch::work::Work;
+use crate::ids::QueueId;
 use crate::topology::{Policy, Queue, Topology, Vhost};
 
 /// The number of queues that one step examines.
@@ -53,25 +54,27 @@ impl WaitingPolicies {
 /// The progress of publishing the events of one change.
 pub struct PolicyEvents {
     change: ChangedPolicies,
-    remaining: Vec<Queue>,
+    /// The queues with lower ids have been examined.
+    next: QueueId,
 }
 
 impl PolicyEvents {
     #[must_use]
     pub fn new(change: ChangedPolicies) -> Self {
-        let remaining = change.after.queues().cloned().collect();
-        Self { change, remaining }
+        let next = QueueId(0);
+        Self { change, next }
     }
 
     /// Publishes the events of the next queues. Returns whether further queues remain.
     pub fn step(&mut self, topology: &Topology, now: u64, work: &mut Work) -> bool {
-        let first = self.remaining.len().saturating_sub(STEP_QUEUES);
-        for queue in self.remaining.drain(first..) {
-            if let Some((key, headers)) = self.change.event(&queue) {
+        let mut queues = self.change.after.queues_from(self.next);
+        for queue in queues.by_ref().take(STEP_QUEUES) {
+            self.next = QueueId(queue.id().0 + 1);
+            if let Some((key, headers)) = self.change.event(queue) {
                 emit(topology, key, headers, now, work);
             }
         }
-        !self.remaining.is_empty()
+        queues.next().is_some()
     }
 }
 
@@ -147,6 +150,30 @@ mod tests {
         let change = waiting.take_next().expect("a change");
         assert!(waiting.take_next().is_none());
         [b"a", b"b"].map(|name| Some(change.event(change.after.queue(name)?)?.0))
+    }
+
+    #[test]
+    fn each_step_continues_after_the_queues_of_the_previous_step() {
+        let vhost = "v";
+        let mut rows = vec![(
+            VhostKey { name: vhost }.encode(),
+            VhostRow::default().encode(),
+        )];
+        rows.extend((0..=2 * STEP_QUEUES).map(|number| {
+            let text = number.to_string();
+            let (name, row) = (text.as_bytes(), QueueRow::durable_classic(ShardId(1)));
+            (QueueKey { vhost, name }.encode(), row.encode())
+        }));
+        let topology = crate::testing::topology_of(rows);
+        let vhost = topology.vhost(vhost).expect("it has a row");
+        let mut events = PolicyEvents::new(ChangedPolicies {
+            before: Arc::clone(vhost),
+            after: Arc::clone(vhost),
+            author: "ann".into(),
+        });
+        for has_more in [true, true, false] {
+            assert_eq!(events.step(&topology, 0, &mut Work::default()), has_more);
+        }
     }
 
     #[test]

@@ -8,6 +8,7 @@ use super::binding::Decoder;
 use super::{Binding, Exchange, LinkParameters, Policies, Queue, Vhost};
 use crate::definitions::{BindingFields, DestinationKind, RowStore, VhostLimits, VhostRow};
 use crate::exception::Exception;
+use crate::ids::QueueId;
 
 impl Vhost {
     #[inline]
@@ -76,6 +77,11 @@ impl Vhost {
     /// All queues, ascending by id.
     pub fn queues(&self) -> impl ExactSizeIterator<Item = &Queue> {
         self.queues.iter()
+    }
+
+    /// The queues whose ids are `first` or greater, ascending.
+    pub fn queues_from(&self, first: QueueId) -> impl Iterator<Item = &Queue> {
+        self.queues.iter_from(first)
     }
 
     /// Whether copies of its messages go to `amq.rabbitmq.trace`.
