@@ -10,12 +10,13 @@ use super::global::Pruned;
 use super::links::has_upstreams;
 use super::{Action, Links, Planner, UnitPlan};
 use crate::definitions::changes::{self, BindingEnd};
-use crate::definitions::mqtt::{SHARED_PREFIX, is_session_name};
-use crate::definitions::mqtt::{StoreLayout, client_of};
+use crate::definitions::mqtt::{
+    MQTT_SINCE, SHARED_PREFIX, StoreLayout, StoreName, client_of, is_session_name,
+};
 use crate::definitions::shard_choice::ShardChooser;
 use crate::definitions::{
     BindingKey, DeclareQueue, DestinationKind, ExchangeKind, ExchangeRow, IncarnationRow,
-    NodeIncarnation, PolicyKind, Predeclared, QueueKind, QueueRow, RowStore, arguments,
+    NodeIncarnation, PolicyKind, Predeclared, QueueKey, QueueKind, QueueRow, RowStore, arguments,
     delayed_type, equivalence,
 };
 use crate::exception::Exception;
@@ -37,7 +38,8 @@ pub(super) struct VhostImport<'a> {
     /// Whether Warren wrote the file.
     is_own: bool,
     session_expiry_seconds_max: u32,
-    mqtt_layout: StoreLayout,
+    /// `None` if the file has no queue of an MQTT session.
+    mqtt_layout: Option<StoreLayout>,
     pub(super) cluster_version: u32,
     home: NodeIncarnation,
     /// The precondition under which this node may create a transient queue. `Err` if the node is
@@ -93,16 +95,24 @@ impl Planner<'_> {
         let coming = coming.map(|wanted| self.vhost_to_be(name, wanted).0);
         let row = coming.or_else(|| present.map(|vhost| vhost.row().clone()));
         let none = Contents::default();
+        let wanted = self.definitions.contents.get(name).unwrap_or(&none);
+        // The choice of a layout can visit all queues of the vhost.
+        let has_sessions = wanted
+            .queues
+            .keys()
+            .any(|it| client_of(it.as_bytes()).is_some());
+        let choose_layout = || {
+            self.topology
+                .choose_mqtt_layout(name, &self.chooser.borrow())
+        };
         let import = VhostImport {
             name,
             default_kind: self.topology.default_queue_kind(&row.unwrap_or_default()),
             present,
-            wanted: self.definitions.contents.get(name).unwrap_or(&none),
+            wanted,
             is_own: self.definitions.is_own,
             session_expiry_seconds_max: self.options.session_expiry_seconds_max,
-            mqtt_layout: self
-                .topology
-                .choose_mqtt_layout(name, &self.chooser.borrow()),
+            mqtt_layout: has_sessions.then(choose_layout),
             cluster_version: self.topology.cluster_version(),
             home: self.options.home,
             alive: self.alive(),
@@ -161,6 +171,7 @@ impl Planner<'_> {
             }
         }
         import.bindings(&left_out, unit);
+        import.keep_narrow_layout(&chooser, unit);
         for changes in std::mem::take(&mut unit.new_sessions).into_values() {
             unit.puts.add_together(changes);
         }
@@ -312,8 +323,8 @@ impl VhostImport<'_> {
         let shard = if wanted.durable {
             // The leader locator is ignored, because an import has no client and would put all
             // queues on one node.
-            match client_of(name.as_bytes()) {
-                Some(client_id) => chooser.of_session(self.name, self.mqtt_layout, client_id),
+            match client_of(name.as_bytes()).zip(self.mqtt_layout) {
+                Some((client_id, layout)) => chooser.of_session(self.name, layout, client_id),
                 None => chooser.choose(self.name, &wanted.arguments, false),
             }
         } else {
@@ -349,6 +360,33 @@ impl VhostImport<'_> {
             false => unit.puts.add(RowStore::Replicated, piece),
         }
         true
+    }
+
+    /// Makes new sessions of the narrow layout conflict with a concurrent creation of wide stores,
+    /// in either order. An upgrade can end between the plan and its commit.
+    fn keep_narrow_layout(&self, chooser: &ShardChooser, unit: &mut UnitPlan) {
+        let has_stores = self.present.and_then(Vhost::mqtt_layout).is_some();
+        let is_narrow = self.mqtt_layout == Some(StoreLayout::Narrow);
+        if has_stores || !is_narrow || unit.new_sessions.is_empty() {
+            return;
+        }
+        let vhost = self.name;
+        if self.cluster_version >= MQTT_SINCE {
+            let stores = StoreLayout::Narrow.stores().map(|store| {
+                changes::create_own_queue(vhost, &store.queue(), chooser.of_store(vhost, store))
+            });
+            unit.puts.add_together(stores.collect());
+        }
+        // Later transactions are already in flight when an earlier one conflicts.
+        let name = &StoreName::Sessions(StoreLayout::Narrow as u8).queue();
+        let no_wide_store = Precondition::Absent(QueueKey { vhost, name }.encode());
+        for first in unit
+            .new_sessions
+            .values_mut()
+            .filter_map(|it| it.first_mut())
+        {
+            first.preconditions.push(no_wide_store.clone());
+        }
     }
 
     fn new_arguments(&self, name: &str, wanted: &QueueDefinition) -> FieldTable {

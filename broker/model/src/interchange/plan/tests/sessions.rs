@@ -1,6 +1,10 @@
 //! Tests MQTT sessions in imports, exports and comparisons.
 
+use warren_cluster_core::ids::ShardId;
+
 use super::*;
+use crate::definitions::changes::create_own_queue;
+use crate::definitions::mqtt::{MQTT_SINCE, StoreLayout};
 use crate::interchange::{SessionExpiries, export_with_sessions};
 
 const SESSION: &str = "mqtt-subscription-aqos1";
@@ -191,4 +195,26 @@ fn interrupted_import_leaves_no_large_session_with_only_one_of_its_queues() {
         assert_eq!(2 * vhost.bindings().count(), expected);
     }
     assert_eq!(world.topology.queues().count(), 2 * clients.len());
+}
+
+#[test]
+fn sessions_planned_before_an_upgrade_conflict_with_wide_stores_in_either_order() {
+    let mut stores = Transaction::default();
+    for store in StoreLayout::Wide.stores() {
+        let one = create_own_queue("/", &store.queue(), ShardId(1));
+        stores.preconditions.extend(one.preconditions);
+        stores.writes.extend(one.writes);
+    }
+    for order in [[0, 1], [1, 0]] {
+        let mut world = World::with(r#"{"vhosts":[{"name":"/"}]}"#);
+        world.topology.set_cluster_version(MQTT_SINCE);
+        let plan = world.plan(&file(SESSION, "{}"), &OPTIONS);
+        assert_eq!(plan.transactions.len(), 1);
+        let both = [&plan.transactions[0].transaction, &stores];
+        let results = order.map(|at| world.commit(RowStore::Replicated, both[at]));
+        assert!(matches!(
+            results,
+            [Committed::Yes { .. }, Committed::Conflict { .. }]
+        ));
+    }
 }
