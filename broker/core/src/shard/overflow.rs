@@ -4,6 +4,8 @@
 //! leader. The exceptions are [`WhenFull::Exceed`], a single dead letter for an empty queue,
 //! batches routed before the limit was set, and messages admitted for a consumer that is parked or
 //! then stops.
+//!
+//! The leader also defers a duplicate while the settle of its original may be waiting for a claim.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -247,6 +249,10 @@ impl Shard {
         at: Index,
         applied: Index,
     ) -> Admission {
+        if self.slots.some_deduplicate_while_queued() && self.may_overtake_settle(commands, payload)
+        {
+            return Admission::Defer;
+        }
         if !self.slots.some_refuse() {
             return Admission::Accept;
         }
@@ -272,6 +278,34 @@ impl Shard {
             }
             _ => Admission::Accept,
         }
+    }
+
+    /// Whether a queue would drop a message of the batch as a duplicate, although the settle of the
+    /// original may be waiting for a claim.
+    #[inline(never)]
+    fn may_overtake_settle(&self, commands: u32, payload: &[u8]) -> bool {
+        let holds_settles = self.leader.barrier.is_some() || !self.leader.late_claims.is_empty();
+        // An unlogged shard would accept a deferred batch without checking its length limits.
+        if !holds_settles || !self.options.logged {
+            return false;
+        }
+        let mut reader = Reader::new("batch", payload);
+        let mut all = (0..commands).map_while(|_| command::decode(&mut reader).ok());
+        all.any(|command| {
+            let Command::Enqueue {
+                queues,
+                dead_letter_id,
+                message,
+                ..
+            } = command
+            else {
+                return false;
+            };
+            let mut slots = queues.iter().filter_map(|queue| self.slots.get(queue));
+            // A message that returns from a retry queue is never a duplicate.
+            slots.any(|slot| slot.queue.queued_original(message).is_some())
+                && !(dead_letter_id.is_some() && message::was_dead_lettered(message))
+        })
     }
 
     /// The options of a queue that is open or is being created.

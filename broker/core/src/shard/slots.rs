@@ -192,6 +192,11 @@ impl Slots {
         self.shared.some_refuse()
     }
 
+    /// Whether [`Queue::deduplicates_while_queued`] may be true for any queue.
+    pub(super) fn some_deduplicate_while_queued(&self) -> bool {
+        self.shared.some_deduplicate_while_queued()
+    }
+
     /// Decodes options. Queues with equal options share them.
     pub(super) fn options(&mut self, bytes: &[u8]) -> Option<Arc<Options>> {
         self.shared.keep(bytes)

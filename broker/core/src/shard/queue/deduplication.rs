@@ -77,6 +77,11 @@ impl DeduplicationCache {
         }
     }
 
+    /// The id of the newest message that was accepted with this value.
+    pub(super) fn message_with(&self, value: Fingerprint) -> Option<u64> {
+        self.known.get(&value).map(|it| it.0)
+    }
+
     /// Lets the next message with this value count as new.
     pub(super) fn forget(&mut self, value: Fingerprint) {
         self.known.remove(&value);

@@ -387,6 +387,14 @@ impl Queue {
         window.is_some_and(|window| window.size == 0)
     }
 
+    /// The id of the queued message whose removal would let the queue accept this duplicate.
+    pub(crate) fn queued_original(&self, message: &[u8]) -> Option<u64> {
+        let window = self.options.as_ref()?.deduplication.as_ref()?;
+        let cache = self.dedup_cache().filter(|_| window.size == 0)?;
+        let id = cache.message_with(deduplication::fingerprint(message, &window.header)?)?;
+        self.messages.get(id).map(|_| id)
+    }
+
     /// Replaces the options. The deduplication cache is cleared if they name another header.
     pub(crate) fn configure(&mut self, options: Option<Arc<Options>>) {
         let header = |options: &Option<Arc<Options>>| {

@@ -52,6 +52,8 @@ pub(crate) struct SharedOptions {
     known: Vec<Arc<Options>>,
     /// At least one queue has had options with which it can refuse publishes.
     some_refuse: bool,
+    /// At least one queue has had options that keep a deduplication value only with its message.
+    some_deduplicate_while_queued: bool,
 }
 
 impl SharedOptions {
@@ -70,6 +72,8 @@ impl SharedOptions {
         });
         self.some_refuse |= options.overflow != Overflow::DropHead
             || matches!(options.mqtt_store, Some(StoreOptions::Retained { .. }));
+        let window = options.deduplication.as_ref();
+        self.some_deduplicate_while_queued |= window.is_some_and(|it| it.size == 0);
         if self.known.len() == SHARED_MAX {
             self.known.remove(0);
         }
@@ -79,6 +83,10 @@ impl SharedOptions {
 
     pub(crate) fn some_refuse(&self) -> bool {
         self.some_refuse
+    }
+
+    pub(crate) fn some_deduplicate_while_queued(&self) -> bool {
+        self.some_deduplicate_while_queued
     }
 }
 

@@ -1,12 +1,16 @@
 //! Tests message deduplication, also across restarts.
 
+use warren_cluster_core::batch::Batch;
+use warren_cluster_core::ids::NodeId;
+use warren_cluster_core::machine::Admission;
 use warren_protocol::{FieldTable, FieldValue, Properties};
 
 use super::queue_of;
 use crate::definitions::{Deduplication, QueueOptions};
-use crate::ids::{SessionId, Token};
+use crate::ids::{Holder, MessageId, SessionId, Token};
 use crate::message::{DEATHS, MessageParts};
-use crate::shard::input::Input;
+use crate::shard::command::encode_enqueue;
+use crate::shard::input::{Claim, ClaimedHolder, Input, Settle, Verdict};
 use crate::shard::rig::Rig;
 
 fn publish(rig: &mut Rig, id: i32) {
@@ -106,4 +110,80 @@ fn duplicates_are_detected_after_a_checkpoint_and_a_replay() {
     let held = rig.store.held.len();
     publish(&mut rig, 500);
     assert_eq!(rig.store.held.len(), held + 1, "that one is forgotten");
+}
+
+/// Offers one batch with a message for each id.
+fn offer(rig: &mut Rig, ids: &[i32]) -> Admission {
+    let mut batch = Batch::default();
+    for &id in ids {
+        let headers = FieldTable::new().with("id", id);
+        let properties = Properties::EMPTY.edit().headers_from(&headers).finish();
+        let parts = MessageParts {
+            properties: &properties,
+            ..MessageParts::default()
+        };
+        batch.push(|out| encode_enqueue(out, &[queue_of(0)], None, &parts));
+    }
+    rig.offer(batch)
+}
+
+/// Claims the first message for a holder on `node`.
+fn claim_first(rig: &mut Rig, node: NodeId) -> Holder {
+    let session = SessionId::new(node, 1);
+    let holder = Holder { session, number: 1 };
+    let holders = vec![ClaimedHolder {
+        queue: queue_of(0),
+        holder,
+        consumer: None,
+        held: vec![(1, 1)],
+    }];
+    rig.input(Input::Claim(Claim { node, holders }));
+    holder
+}
+
+#[test]
+fn republished_value_is_stored_if_the_acknowledgement_waits_for_a_claim() {
+    let (node, other) = (NodeId(2), NodeId(3));
+    for is_late in [false, true] {
+        let mut rig = Rig::new(true);
+        create(&mut rig, 1, &options("id", 0));
+        publish(&mut rig, 7);
+        rig.follow();
+        rig.lead(&[node, other]);
+        let holder = claim_first(&mut rig, node);
+        if is_late {
+            rig.node_down(other);
+            rig.pacing.queues = 1;
+            claim_first(&mut rig, node);
+        }
+        rig.input(Input::Settle(Settle {
+            queue: queue_of(0),
+            holder,
+            first: MessageId(1),
+            last: MessageId(1),
+            verdict: Verdict::Ack,
+        }));
+        assert_eq!(offer(&mut rig, &[8]), Admission::Accept);
+        assert_eq!(offer(&mut rig, &[9, 7]), Admission::Defer);
+        if !is_late {
+            rig.node_down(other);
+        }
+        rig.flush();
+        assert_eq!(offer(&mut rig, &[9, 7]), Admission::Accept);
+        rig.commit();
+        let slot = rig.shard.slots.get(queue_of(0)).expect("was created");
+        let ids = slot.queue.messages.range(0..=u64::MAX).map(|it| it.0);
+        assert_eq!(ids.collect::<Vec<_>>(), [2, 3, 4]);
+    }
+}
+
+#[test]
+fn duplicate_does_not_wait_for_claims_if_values_outlive_their_messages() {
+    let mut rig = Rig::new(true);
+    create(&mut rig, 1, &options("id", 10));
+    rig.create(queue_of(1), &options("id", 0));
+    publish(&mut rig, 7);
+    rig.follow();
+    rig.lead(&[NodeId(2)]);
+    assert_eq!(offer(&mut rig, &[7]), Admission::Accept);
 }
