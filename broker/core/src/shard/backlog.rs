@@ -14,6 +14,10 @@ use warren_cluster_core::ids::NodeId;
 
 use crate::ids::{Holder, SessionId};
 
+/// The maximum number of a resumed session's turns that precede its node's next ordinary delivery.
+/// Further turns wait with the bulk work, because they would delay the node's other sessions.
+const RESUMED_ORDINARY_MAX: u32 = 1024;
+
 /// Why a queue is being served.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Traffic {
@@ -99,21 +103,26 @@ impl Backlog {
             parked.push(turn);
         } else if !self.departing.contains(&node) {
             // The consumer of a departing node needs no turn, because it is about to be removed.
-            self.push(node, turn);
+            self.push((node, traffic), turn);
         }
     }
 
-    fn push(&mut self, node: NodeId, turn: Turn) {
-        let list = self.lists.entry(Some((node, turn.traffic)));
-        list.or_default().push_back(turn);
+    fn push(&mut self, list: (NodeId, Traffic), turn: Turn) {
+        self.lists.entry(Some(list)).or_default().push_back(turn);
     }
 
     pub(super) fn set_paused(&mut self, session: SessionId, is_paused: bool) {
         if is_paused {
             self.paused.entry(session).or_default();
         } else {
+            let mut ordinary = 0;
             for turn in self.paused.remove(&session).unwrap_or_default() {
-                self.push(session.node(), turn);
+                ordinary += u32::from(turn.traffic == Traffic::Ordinary);
+                let traffic = match ordinary > RESUMED_ORDINARY_MAX {
+                    true => Traffic::Bulk,
+                    false => turn.traffic,
+                };
+                self.push((session.node(), traffic), turn);
             }
         }
     }
@@ -163,5 +172,28 @@ impl Backlog {
             self.lists.remove(&list);
         }
         turn
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn other_session_does_not_wait_for_all_consumers_of_a_resumed_session() {
+        let [resumed, other] = [1, 2].map(|it| SessionId::new(NodeId(2), it));
+        let holder = |session, number| Holder { session, number };
+        let count = 10 * RESUMED_ORDINARY_MAX;
+        let mut backlog = Backlog::default();
+        backlog.set_paused(resumed, true);
+        for slot in 0..count {
+            backlog.add_turn((slot, Traffic::Ordinary), holder(resumed, slot));
+        }
+        backlog.set_paused(resumed, false);
+        backlog.add_turn((count, Traffic::Ordinary), holder(other, 0));
+        let turns: Vec<_> = std::iter::from_fn(|| backlog.next(&[])).collect();
+        assert_eq!(turns.len(), count as usize + 1);
+        assert!(turns.iter().all(|it| it.traffic == Traffic::Ordinary));
+        assert!(turns[..turns.len() / 4].iter().any(|it| it.slot == count));
     }
 }
