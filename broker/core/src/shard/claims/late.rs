@@ -119,7 +119,7 @@ impl Shard {
         for &(session, queue, number) in &visited {
             let claimed = claim.holders.binary_search_by_key(&queue, |it| it.queue);
             if claimed.is_err() {
-                self.remove_earlier_holder(queue, Holder { session, number }, context);
+                self.remove_earlier_holder(queue, Holder { session, number }, false, context);
             }
         }
         visited.len()
@@ -140,8 +140,9 @@ impl Shard {
         let delivery = self.slots.get(queue).and_then(|it| it.delivery.as_deref());
         let all = delivery.into_iter().flat_map(Delivery::holders);
         let earlier: Vec<_> = all.filter(|it| it.session.node() == claim.node).collect();
+        let keeps_consumer = holders.iter().any(|it| it.consumer.is_some());
         for holder in earlier {
-            self.remove_earlier_holder(queue, holder, context);
+            self.remove_earlier_holder(queue, holder, keeps_consumer, context);
         }
         for holding in &holders {
             if let Some(at) = self.restore_holder(holding, context)
@@ -156,14 +157,20 @@ impl Shard {
         count
     }
 
+    /// With `keeps_consumer`, the claim has a consumer of the queue, so an auto-delete queue stays.
     fn remove_earlier_holder(
         &mut self,
         queue: QueueId,
         holder: Holder,
+        keeps_consumer: bool,
         context: &mut Context<'_, Effect>,
     ) {
         let key = (holder.session, queue, holder.number);
         self.leader.sessions.remove(&key);
-        self.on_holder_removed(queue, holder, false, context);
+        if keeps_consumer {
+            self.release_holder(queue, holder, false, context);
+        } else {
+            self.on_holder_removed(queue, holder, false, context);
+        }
     }
 }

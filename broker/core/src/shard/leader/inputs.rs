@@ -399,17 +399,25 @@ impl Shard {
         failed: bool,
         context: &mut Context<'_, Effect>,
     ) {
+        if let Some(slot) = self.release_holder(queue, holder, failed, context) {
+            close_unused(slot, context);
+        }
+    }
+
+    /// Like [`Self::on_holder_removed`], but never closes an auto-delete queue. Returns the queue's
+    /// slot if the holder was a consumer.
+    pub(in crate::shard) fn release_holder(
+        &mut self,
+        queue: QueueId,
+        holder: Holder,
+        failed: bool,
+        context: &mut Context<'_, Effect>,
+    ) -> Option<&mut Slot> {
         let logged = self.options.logged;
-        let Some(at) = self.slots.find(queue) else {
-            return;
-        };
-        let Some(slot) = self.slots.at_mut(at) else {
-            return;
-        };
+        let at = self.slots.find(queue)?;
+        let slot = self.slots.at_mut(at)?;
         let serve_context = serve_context(logged, slot, context.now);
-        let Some(delivery) = &mut slot.delivery else {
-            return;
-        };
+        let delivery = slot.delivery.as_mut()?;
         let sessions = &mut self.leader.sessions;
         let stopped = delivery.remove_holder(
             &mut slot.queue,
@@ -422,8 +430,8 @@ impl Shard {
         self.leader.timers.check_length(slot);
         if stopped {
             self.leader.timers.renew_expiry(slot, context.now);
-            close_unused(slot, context);
         }
+        stopped.then_some(slot)
     }
 
     fn session_gone(&mut self, session: SessionId, context: &mut Context<'_, Effect>) {

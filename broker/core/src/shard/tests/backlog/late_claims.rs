@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use super::*;
 use crate::shard::effect::Reply;
+use crate::shard::input::QueueConfig;
 
 /// A claim with a consumer for each of these users, which holds the first message.
 fn claim(users: Range<u8>) -> Input {
@@ -189,5 +190,25 @@ fn new_leader_keeps_its_chunks_if_a_node_claims_again_or_is_declared_down() {
         assert_eq!(rig.shard.consumers(), STEP_QUEUES as u64);
         assert_eq!(finish_in_chunks(&mut rig), []);
         assert_eq!(rig.shard.consumers(), if is_down { 0 } else { 2 });
+    }
+}
+
+#[test]
+fn late_claim_closes_an_auto_delete_queue_only_if_it_lacks_the_consumer() {
+    for (claimed, is_closed) in [(0..1, false), (0..0, true)] {
+        let (mut rig, queue) = (Rig::new(true), queue_of(0));
+        let config = QueueConfig {
+            auto_delete: true,
+            ..QueueConfig::default()
+        };
+        rig.input(Input::Create { queue, config });
+        rig.commit();
+        rig.input(Input::Attach(consumer(NODE, 0)));
+        enqueue(&mut rig, [0]);
+        rig.commit();
+        rig.input(claim(claimed));
+        rig.commit();
+        let slot = rig.shard.slots.get(queue).expect("is not dropped");
+        assert_eq!(slot.queue.closed, is_closed);
     }
 }
