@@ -71,6 +71,8 @@ pub(super) struct Leader {
     pub(super) sessions: Sessions,
     /// The slots of the queues to serve at the end of this step.
     active: Vec<u32>,
+    /// A client has ended a holder in this step, so the step's settles are not deferred.
+    holder_ended: bool,
     pub(super) backlog: Backlog,
     pub(super) timers: Timers,
 

@@ -169,6 +169,14 @@ impl Rig {
         self.with(|shard, context| shard.input(input, context));
     }
 
+    /// Like [`Self::flush`], and returns whether the flush has made the proposals urgent.
+    pub(crate) fn flush_is_urgent(&mut self) -> bool {
+        self.with(|shard, context| {
+            shard.flush(context);
+            context.urgent
+        })
+    }
+
     pub(crate) fn flush(&mut self) {
         self.with(|shard, context| shard.flush(context));
     }

@@ -127,11 +127,8 @@ impl Shard {
 
     #[inline]
     fn handle_holder_input(&mut self, input: &Input, context: &mut Context<'_, Effect>) {
-        // The settles of a consumer that ends are not deferred, because it may be the last thing
-        // that a job does before its machine is switched off.
         if let Input::Detach { queue, .. } | Input::RemoveHolder { queue, .. } = *input {
-            let has_had_messages = |slot: &Slot| slot.queue.next > 1;
-            context.urgent |= self.slots.get(queue).is_some_and(has_had_messages);
+            self.note_ended_holder(queue);
         }
         match *input {
             Input::Detach {
@@ -434,8 +431,14 @@ impl Shard {
         stopped.then_some(slot)
     }
 
+    /// A queue that has never had a message has no settles to log.
+    fn note_ended_holder(&mut self, queue: QueueId) {
+        self.leader.holder_ended |= self.slots.get(queue).is_some_and(|it| it.queue.next > 1);
+    }
+
     fn session_gone(&mut self, session: SessionId, context: &mut Context<'_, Effect>) {
         for (queue, holder) in holders_of(&self.leader.sessions, session) {
+            self.note_ended_holder(queue);
             self.on_holder_removed(queue, holder, true, context);
         }
         self.leader.backlog.set_paused(session, false);

@@ -61,6 +61,11 @@ impl Shard {
             true => Some(context.now.mono),
             false => self.leader.next_wake(context.now),
         };
+        // A job's machine may be switched off once its consumer has ended. The last settles become
+        // commands only in this function, so the input itself cannot make them urgent.
+        if std::mem::take(&mut self.leader.holder_ended) {
+            context.urgent |= !context.proposals.is_empty();
+        }
         // A settle barrier must follow all settles that this step has proposed.
         for (session, token) in self.leader.pending.take_settle_barriers() {
             let write = |out: &mut _| command::encode_barrier(out, session, token);

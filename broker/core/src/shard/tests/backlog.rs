@@ -357,3 +357,35 @@ fn former_leader_frees_its_consumers_in_steps() {
     finish(&mut rig);
     assert_eq!(rig.shard.retired.remaining(), 0);
 }
+
+#[test]
+fn last_settle_is_urgent_only_if_its_consumer_or_connection_ends() {
+    let (queue, holder, token) = (queue_of(0), consumer(NODE, 0).holder, Token(2));
+    let session = holder.session;
+    for end in [
+        None,
+        Some(Input::Detach {
+            queue,
+            holder,
+            token,
+        }),
+        Some(Input::RemoveHolder { queue, holder }),
+        Some(Input::SessionEnded { session }),
+    ] {
+        let mut rig = users(&QueueOptions::default());
+        enqueue(&mut rig, [0]);
+        assert_eq!(finish(&mut rig), [(NODE, 0, 1)]);
+        rig.input(Input::Settle(Settle {
+            queue,
+            holder,
+            first: MessageId(1),
+            last: MessageId(1),
+            verdict: Verdict::Ack,
+        }));
+        let is_urgent = end.is_some();
+        if let Some(input) = end {
+            rig.input(input);
+        }
+        assert_eq!(rig.flush_is_urgent(), is_urgent);
+    }
+}
