@@ -181,7 +181,7 @@ fn shutting_down(_: JoinError) -> Status {
     Status::unavailable("the node is shutting down")
 }
 
-/// MQTT's 16 session stores per vhost are shown only by name. Their records would look like a
+/// MQTT's session stores are shown only by name. Their records would look like a
 /// backlog, and displace the real queues from a sorted list.
 fn is_listed(queue: &Queue) -> bool {
     !matches!(StoreName::parse(&queue.name), Some(StoreName::Sessions(_)))

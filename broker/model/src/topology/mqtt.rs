@@ -12,6 +12,9 @@ use crate::definitions::{BindingFields, DestinationKind, QueueOptions};
 
 /// The number of session queues from which a vhost without stores gets its layout.
 const SAMPLED_QUEUES: usize = 64;
+/// Each store gets an equal share of the limit on sessions. With a lower limit than this, one of 64
+/// stores would be full long before its vhost.
+const WIDE_SESSIONS_MIN: u64 = 100_000;
 
 impl Topology {
     pub fn set_mqtt_limits(&mut self, limits: MqttLimits) {
@@ -40,7 +43,9 @@ impl Topology {
             all.filter(|it| mqtt::client_of(&it.name).map(shard_of) == Some(it.row.shard))
                 .count()
         });
-        match self.cluster_version() >= WIDE_LAYOUT_SINCE && wide >= narrow {
+        let may_be_large = self.mqtt_limits.sessions >= WIDE_SESSIONS_MIN;
+        let prefers_wide = wide > narrow || (wide == narrow && may_be_large);
+        match self.cluster_version() >= WIDE_LAYOUT_SINCE && prefers_wide {
             true => StoreLayout::Wide,
             false => StoreLayout::Narrow,
         }

@@ -158,3 +158,17 @@ fn unbound_group_and_session_queue_are_cleaned_up_after_the_grace_period() {
     });
     assert_eq!(states, [(true, 0), (true, 0), (false, 1)]);
 }
+
+#[test]
+fn low_limit_on_sessions_is_shared_by_few_stores() {
+    let mut topology = World::new().topology;
+    topology.set_cluster_version(WIDE_LAYOUT_SINCE);
+    let layouts = [100, 1_000_000].map(|sessions| {
+        topology.set_mqtt_limits(MqttLimits {
+            sessions,
+            ..MqttLimits::default()
+        });
+        topology.choose_mqtt_layout("/", &64_u32.chooser(0))
+    });
+    assert_eq!(layouts, [StoreLayout::Narrow, StoreLayout::Wide]);
+}
