@@ -127,8 +127,10 @@ fn differences<'a>(
     let mut rest = now.queues().peekable();
     for old in before.into_iter().flat_map(Vhost::queues) {
         new.extend(std::iter::from_fn(|| rest.next_if(|it| it.id() < old.id())));
-        let is_it =
-            |it: &&Queue| (it.id(), it.version(), &it.name) == (old.id(), old.version(), &old.name);
+        let is_it = |it: &&Queue| {
+            (it.id(), it.version(), &it.name) == (old.id(), old.version(), &old.name)
+                && it.row == old.row
+        };
         if rest.next_if(is_it).is_none() {
             deleted.insert(old.id());
         }
