@@ -12,10 +12,10 @@ use super::text::{Text, gauge};
 
 // These estimates are the planning values of `docs/operate/capacity.md`.
 /// The definitions of a queue with two bindings, which are three rows.
-const QUEUE_DEFINITION_BYTES: u64 = 550;
+const QUEUE_DEFINITION_BYTES: u64 = 250;
 const ROW_BYTES: u64 = QUEUE_DEFINITION_BYTES / 3;
 /// One replica of a queue, with its share of a consumer.
-const REPLICA_BYTES: u64 = 1000;
+const REPLICA_BYTES: u64 = 400;
 const CONNECTION_BYTES: u64 = 5000;
 
 pub(super) fn write(scrape: &Scrape, text: &mut Text<'_>) {
