@@ -11,6 +11,8 @@ use warren_cluster_core::ids::{Incarnation, Instant, NodeId, Now, ShardId, Time}
 use warren_cluster_core::inbox::Input;
 use warren_cluster_core::lane;
 use warren_cluster_core::log::sim::SimDisk;
+use warren_cluster_core::rows::WaitFor;
+use warren_sim::cluster::newest_version;
 use warren_sim::node::{Node, Options, Phase};
 use warren_sim::trace::Trace;
 
@@ -52,6 +54,16 @@ impl Cluster {
         let mut nodes = cluster.nodes.iter();
         assert!(nodes.all(|(node, _)| node.phase() == Phase::Serving));
         cluster
+    }
+
+    /// Enables group commit, and the lists of inputs and effects.
+    pub(crate) fn upgrade(&mut self, shards: u32) {
+        self.nodes[0].0.push(Input::Transact {
+            shard: ShardId::DEFINITIONS,
+            transaction: newest_version(shards),
+            wait: WaitFor::Nothing,
+        });
+        self.pass(ELECTION_MILLIS);
     }
 
     pub(crate) fn leader_of(&self, shard: ShardId) -> usize {

@@ -35,6 +35,7 @@ impl Users {
     #[must_use]
     pub fn new(body: &[u8]) -> Self {
         let mut cluster = Cluster::new(SHARDS);
+        cluster.upgrade(SHARDS);
         (0..GATEWAYS).for_each(|gateway| cluster.connect(gateway, |_| {}));
         let mut arrivals = vec![BytesMut::new(); GATEWAYS];
         let mut messages = BytesMut::new();

@@ -66,6 +66,7 @@ pub use mqtt::run_mqtt;
 use net::{Event, Net, Nodes};
 use operator::Operator;
 pub use overload::run_overload;
+pub use placement_driver::newest_version;
 use run_options::RunOptions;
 use streams::Streams;
 

@@ -103,6 +103,16 @@ pub(super) fn bootstrap(first: NodeId, shards: u32, zones: u64) -> Transaction {
     .transaction()
 }
 
+/// The transaction that gives the newest cluster version to founding voters, which have no
+/// membership rows.
+#[must_use]
+pub fn newest_version(shards: u32) -> Transaction {
+    let mut transaction = bootstrap(NodeId(1), shards, 0);
+    // The cluster's own row comes first.
+    transaction.writes.truncate(1);
+    transaction
+}
+
 /// The transaction that creates the join token.
 pub(super) fn grant(directory: &Directory) -> Transaction {
     directory.put_grant(TOKEN, Bytes::from_static(b"many"), &[])
