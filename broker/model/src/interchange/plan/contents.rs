@@ -97,10 +97,8 @@ impl Planner<'_> {
         let none = Contents::default();
         let wanted = self.definitions.contents.get(name).unwrap_or(&none);
         // The choice of a layout can visit all queues of the vhost.
-        let has_sessions = wanted
-            .queues
-            .keys()
-            .any(|it| client_of(it.as_bytes()).is_some());
+        let mut queues = wanted.queues.keys();
+        let has_sessions = queues.any(|it| client_of(it.as_bytes()).is_some());
         let choose_layout = || {
             self.topology
                 .choose_mqtt_layout(name, &self.chooser.borrow())
