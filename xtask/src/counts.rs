@@ -102,7 +102,10 @@ pub(crate) fn check(write: bool) -> Result<()> {
 
 fn count(workspace: &Workspace) -> Result<Counts> {
     require("valgrind")?;
-    build_with(OPTIMISED, PROGRAM).run()?;
+    // An incremental build inlines other functions, which changes counts by more than is allowed.
+    build_with(OPTIMISED, PROGRAM)
+        .env("CARGO_INCREMENTAL", "0")
+        .run()?;
     let out = workspace.target.join("callgrind.out");
     let binary = workspace.binary(OPTIMISED, PROGRAM);
     Call::new("valgrind")
