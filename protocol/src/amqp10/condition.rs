@@ -17,6 +17,5 @@ pub const CONNECTION_FORCED: &str = "amqp:connection:forced";
 pub const FRAMING_ERROR: &str = "amqp:connection:framing-error";
 pub const HANDLE_IN_USE: &str = "amqp:session:handle-in-use";
 pub const UNATTACHED_HANDLE: &str = "amqp:session:unattached-handle";
-pub const DETACH_FORCED: &str = "amqp:link:detach-forced";
 pub const TRANSFER_LIMIT_EXCEEDED: &str = "amqp:link:transfer-limit-exceeded";
 pub const MESSAGE_SIZE_EXCEEDED: &str = "amqp:link:message-size-exceeded";

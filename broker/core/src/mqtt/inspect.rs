@@ -173,8 +173,8 @@ pub fn subscribers(
             && let (own_group, own) = topic::split_shared(&it.filter)
             && group.is_none_or(|_| group == own_group)
             && filters_overlap(filter, own)
-// The queue outlives the decoded binding.
-&& let Some(id) = client_in_name(vhost, &queue.name)
+            // The queue outlives the decoded binding.
+            && let Some(id) = client_in_name(vhost, &queue.name)
         {
             lowest.insert(id);
         }

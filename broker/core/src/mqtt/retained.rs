@@ -47,7 +47,7 @@ struct Page {
     messages: IntoIter<Bytes>,
     /// The position of the filter's next page, if it has one.
     next: Option<Bytes>,
-    /// The page has waited for the client, so its messages may have expired.
+    /// The page has waited for the client or for a subscription, so its messages may have expired.
     has_waited: bool,
 }
 
@@ -208,11 +208,13 @@ impl MqttSession {
 
     /// Writes as much of the page as the client accepts, and then requests the next page.
     pub(super) fn write_retained(&mut self, cx: &mut StepContext<'_, '_>) {
-        let may_write = !self.are_subscriptions_changing();
-        let Some(mut reader) = self
-            .retained
-            .take_if(|it| may_write && it.awaited.is_none())
-        else {
+        if self.are_subscriptions_changing() {
+            if let Some(page) = self.retained.as_mut().and_then(|it| it.page.as_mut()) {
+                page.has_waited = true;
+            }
+            return;
+        }
+        let Some(mut reader) = self.retained.take_if(|it| it.awaited.is_none()) else {
             return;
         };
         self.write_page(&mut reader);

@@ -3,11 +3,11 @@
 use warren_cluster_core::rows::{Precondition, Transaction, Write};
 
 use super::{Answer, Next, Operation, Stage, Step};
-use crate::definitions::mqtt::{MARKER, MQTT_SINCE, StoreName};
+use crate::definitions::mqtt::{MARKER, MQTT_SINCE, StoreName, client_of};
 use crate::definitions::{ExchangeKey, QueueRow, RowStore, changes};
 use crate::exception::{Exception, resource};
 use crate::ids::QueueId;
-use crate::topology::Queue;
+use crate::topology::{Queue, Vhost};
 
 impl Step<'_, '_> {
     pub(super) fn declare_mqtt_stores(&mut self) -> Result<Next, Exception> {
@@ -15,8 +15,36 @@ impl Step<'_, '_> {
             let text = "MQTT is not supported until all nodes of the cluster have been upgraded";
             return Err(Exception::precondition(text));
         }
-        let (vhost, chooser) = (self.vhost()?, self.context.shards.chooser(0));
         let mut all = Transaction::default();
+        self.add_missing_stores(self.vhost()?, &mut all);
+        if all.writes.is_empty() {
+            return Ok(Next::Done(Answer::Done));
+        }
+        self.work
+            .transact(RowStore::Replicated.shard(), all, Some(self.token));
+        Ok(Next::Wait(Stage::Writing(Answer::Done)))
+    }
+
+    /// Creates the vhost's stores together with a session's queue, if the vhost has none. The
+    /// queue's shard depends on their number, which a concurrent connection may choose differently.
+    pub(super) fn add_stores_for_session(
+        &self,
+        vhost: &Vhost,
+        name: &[u8],
+        row: &QueueRow,
+        transaction: &mut Transaction,
+    ) {
+        if row.durable
+            && client_of(name).is_some()
+            && self.context.topology.cluster_version() >= MQTT_SINCE
+            && vhost.mqtt_layout().is_none()
+        {
+            self.add_missing_stores(vhost, transaction);
+        }
+    }
+
+    fn add_missing_stores(&self, vhost: &Vhost, all: &mut Transaction) {
+        let chooser = self.context.shards.chooser(0);
         let layout = self
             .context
             .topology
@@ -27,12 +55,6 @@ impl Step<'_, '_> {
             all.preconditions.extend(one.preconditions);
             all.writes.extend(one.writes);
         }
-        if all.writes.is_empty() {
-            return Ok(Next::Done(Answer::Done));
-        }
-        self.work
-            .transact(RowStore::Replicated.shard(), all, Some(self.token));
-        Ok(Next::Wait(Stage::Writing(Answer::Done)))
     }
 
     pub(super) fn fence_queue(&mut self, id: QueueId) -> Next {

@@ -190,7 +190,9 @@ impl Step<'_, '_> {
         is_found_by_name: bool,
         row: &QueueRow,
     ) -> Result<Next, Exception> {
-        let mut transaction = changes::create_queue(self.vhost()?.name(), &name, store, row);
+        let vhost = self.vhost()?;
+        let mut transaction = changes::create_queue(vhost.name(), &name, store, row);
+        self.add_stores_for_session(vhost, &name, row, &mut transaction);
         if store == RowStore::Replicated && row.owning_incarnation().is_some() {
             transaction.preconditions.extend(self.alive()?);
         }

@@ -1,5 +1,8 @@
 //! Finds the queues that MQTT uses, and gives them the options that it needs.
 
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
 use warren_protocol::mqtt::QoS;
 
 use super::binding::BindingRef;
@@ -118,6 +121,22 @@ impl Vhost {
         // If a narrow vhost has the store that the wide layout selects, both layouts agree.
         let mut layouts = StoreLayout::ALL.into_iter().rev();
         layouts.find_map(|it| self.mqtt_store(it.store_of(client_id)))
+    }
+
+    /// Groups client ids by their [`Self::session_store`]. A vhost without stores has no groups.
+    #[must_use]
+    pub fn group_by_session_store<'i>(
+        &self,
+        client_ids: impl IntoIterator<Item = &'i Bytes>,
+    ) -> Vec<(&Queue, Vec<Bytes>)> {
+        let mut groups = BTreeMap::new();
+        for id in client_ids {
+            if let Some(store) = self.session_store(id) {
+                let (_, ids) = groups.entry(store.id()).or_insert((store, Vec::new()));
+                ids.push(id.clone());
+            }
+        }
+        groups.into_values().collect()
     }
 
     pub fn session_stores(&self) -> impl Iterator<Item = &Queue> {

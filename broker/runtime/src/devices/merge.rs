@@ -7,6 +7,9 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use warren_broker_core::shard::mqtt::{Listing, SessionSummary};
 
+/// The number of sessions that a search examines without a yield. One round can read thousands.
+const TAKEN_MAX: usize = 256;
+
 pub(super) struct Merge {
     stores: Vec<Cursor>,
 }
@@ -48,15 +51,17 @@ impl Merge {
         places.min().cloned()
     }
 
-    /// Takes the sessions up to [`Self::read_to`], in no particular order.
-    pub(super) fn take(&mut self) -> Vec<SessionSummary> {
+    /// Takes some of the sessions up to [`Self::read_to`], in no particular order. Returns `None`
+    /// once all of them are taken.
+    pub(super) fn take(&mut self) -> Option<Vec<SessionSummary>> {
         let (last, mut taken) = (self.read_to(), Vec::new());
         for cursor in &mut self.stores {
             let is_final = |it: &SessionSummary| last.as_ref().is_none_or(|id| it.client_id <= id);
             let end = cursor.sessions.partition_point(is_final);
+            let end = end.min(TAKEN_MAX - taken.len());
             taken.extend(cursor.sessions.drain(..end));
         }
-        taken
+        (!taken.is_empty()).then_some(taken)
     }
 }
 
@@ -77,7 +82,18 @@ mod tests {
     }
 
     fn take(merge: &mut Merge) -> Vec<Bytes> {
-        merge.take().into_iter().map(|it| it.client_id).collect()
+        let sessions = merge.take().unwrap_or_default();
+        sessions.into_iter().map(|it| it.client_id).collect()
+    }
+
+    #[test]
+    fn large_round_is_taken_in_bounded_chunks() {
+        let mut merge = Merge::new(3, &Bytes::new());
+        for store in 0..3 {
+            merge.add(store, listing(&["a"; TAKEN_MAX - 1], None));
+        }
+        let sizes = std::iter::from_fn(|| merge.take()).map(|it| it.len());
+        assert_eq!(Vec::from_iter(sizes), [TAKEN_MAX, TAKEN_MAX, TAKEN_MAX - 3]);
     }
 
     #[test]

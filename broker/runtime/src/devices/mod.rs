@@ -169,6 +169,7 @@ impl Devices {
         (store, id): (&Queue, MessageId),
         payload_bytes: u32,
     ) -> Option<proto::MqttContent> {
+        self.turns.wait().await;
         let input = |requester, token| Input::List {
             queue: store.id(),
             from: id,

@@ -147,18 +147,8 @@ impl Devices {
 
     /// The sessions of those clients that have one, in the same order.
     async fn look_up(&self, ids: &[Bytes]) -> Result<Vec<Found>, Status> {
-        let mut by_store = BTreeMap::<QueueId, (&Queue, Vec<Bytes>)>::new();
-        for id in ids {
-            if let Some(store) = self.vhost.session_store(id) {
-                let entry = by_store.entry(store.id());
-                entry
-                    .or_insert_with(|| (store, Vec::new()))
-                    .1
-                    .push(id.clone());
-            }
-        }
         let mut queries = Vec::new();
-        for (store, ids) in by_store.into_values() {
+        for (store, ids) in self.vhost.group_by_session_store(ids) {
             queries.push(self.query(store, Query::Clients(ids)));
         }
         let stored = try_join_all(queries).await?.into_iter();
@@ -214,15 +204,17 @@ impl Devices {
             for ((at, _), listing) in wanted.into_iter().zip(listings) {
                 merge.add(at, listing);
             }
-            let sessions = merge.take();
-            known.extend(sessions.iter().filter_map(|it| it.queue));
-            // An import can add queues to a session that has none.
-            for session in sessions.iter().filter(|it| it.queue.is_none()) {
-                let queues = inspect::resumable_queues(&self.vhost, &session.client_id);
-                known.extend(queues.into_iter().map(|it| it.id()));
+            while let Some(sessions) = merge.take() {
+                known.extend(sessions.iter().filter_map(|it| it.queue));
+                // An import can add queues to a session that has none.
+                for session in sessions.iter().filter(|it| it.queue.is_none()) {
+                    let queues = inspect::resumable_queues(&self.vhost, &session.client_id);
+                    known.extend(queues.into_iter().map(|it| it.id()));
+                }
+                let found = sessions.into_iter().map(Found::of);
+                page.found.extend(found.filter(|it| criteria.has_state(it)));
+                self.turns.wait().await;
             }
-            let found = sessions.into_iter().map(Found::of);
-            page.found.extend(found.filter(|it| criteria.has_state(it)));
             page.next = merge.read_to();
             if page.next.is_none() || page.found.len() > criteria.limit || Instant::now() > deadline
             {

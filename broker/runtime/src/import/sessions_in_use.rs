@@ -150,22 +150,20 @@ impl SessionsInUse {
         let skips_missing = self.origin == Some(Origin::OldCluster);
         for batch in names.chunks(BATCH_NAMES) {
             tokio::task::yield_now().await;
-            // The names of each client's queues, by its store.
-            let mut stores = BTreeMap::<_, (_, BTreeMap<Bytes, Vec<&str>>)>::new();
+            // The names of each client's queues.
+            let mut clients = BTreeMap::<Bytes, Vec<&str>>::new();
             for name in batch {
                 if let Some((client, _)) = addressed_client(name.as_bytes())
-                    && let Some(store) = vhost.session_store(client)
                     && (skips_missing || vhost.queue(name.as_bytes()).is_some())
                 {
-                    let (_, clients) = stores.entry(store.id()).or_insert((store, BTreeMap::new()));
                     let queues = clients.entry(Bytes::copy_from_slice(client));
                     queues.or_default().push(name);
                 }
             }
             let mut queries = Vec::new();
-            for (store, clients) in stores.values() {
+            for (store, ids) in vhost.group_by_session_store(clients.keys()) {
                 if !self.silent_shards.contains(&store.row.shard) {
-                    queries.push(self.query(broker, store, clients));
+                    queries.push(self.query(broker, store, ids, &clients));
                 }
             }
             for result in join_all(queries).await {
@@ -183,10 +181,10 @@ impl SessionsInUse {
         &self,
         broker: &Broker,
         store: &Queue,
+        ids: Vec<Bytes>,
         clients: &BTreeMap<Bytes, Vec<&str>>,
     ) -> Result<Vec<String>, ShardId> {
         let mut found = Vec::new();
-        let ids = Vec::from_iter(clients.keys().cloned());
         for some in ids.chunks(LISTED_MAX) {
             let request = MqttRequest::Inspect(Query::Clients(some.to_vec()));
             let reply = broker.request_from_store(store, request).await;

@@ -363,6 +363,12 @@ impl Channel {
         self.wait = None;
     }
 
+    /// Whether a message has begun whose rest is neither held nor deferred. The connection counts
+    /// the loss of such a message, because [`Self::count_waiting_publishes`] does not.
+    pub(crate) fn awaits_unread_content(&self, has_deferred: bool) -> bool {
+        self.content.is_some() && self.held.is_empty() && !has_deferred
+    }
+
     /// Counts the messages without confirms that are lost with the held frames.
     fn count_waiting_publishes(&self, conn: &mut ConnectionState) {
         let mut rest = &self.held[..];

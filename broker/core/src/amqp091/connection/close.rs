@@ -93,8 +93,7 @@ impl Session {
         let (all, mut numbers) = (self.channels.iter(), Vec::new());
         for channel in all.filter(|it| matches!(it.mode, Mode::Plain)) {
             numbers.push(channel.number);
-            // The channel counts a message that has begun if its rest is held or deferred.
-            if channel.content.is_some() && channel.held.is_empty() && !self.conn.has_deferred() {
+            if channel.awaits_unread_content(self.conn.has_deferred()) {
                 self.conn.endpoint.counters().discards[Discard::PublishFailed] += 1;
             }
         }

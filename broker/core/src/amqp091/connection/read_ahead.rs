@@ -116,9 +116,7 @@ impl Session {
         for (number, is_method) in frames.into_iter().chain(later) {
             let open = self.channels.open_mut(number);
             if let Some(channel) = open.filter(|it| matches!(it.mode, Mode::Plain)) {
-                // The channel counts a message that has begun if its rest is held or deferred.
-                let has_begun = channel.content.is_some() && channel.held.is_empty();
-                let continues = seen.insert(number) && has_begun && !has_deferred;
+                let continues = seen.insert(number) && channel.awaits_unread_content(has_deferred);
                 count += u64::from(is_method || continues);
             }
         }

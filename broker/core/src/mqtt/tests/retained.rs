@@ -4,6 +4,8 @@ use std::cell::Cell;
 
 use super::rig::*;
 use crate::definitions::mqtt::MqttLimits;
+use crate::dispatch::work::Item;
+use crate::shard::input::Input;
 
 #[test]
 fn new_subscription_gets_the_newest_value_of_each_matching_topic() {
@@ -255,4 +257,38 @@ fn publish_at_qos_2_of_a_persistent_session_is_either_retained_or_refused() {
     rig.expect(older, &["closed"]);
     rig.subscribe(client, "#", 0);
     rig.expect(client, &["SUBACK [0]", "a=new retain"]);
+}
+
+#[test]
+fn retained_message_that_expires_while_suback_waits_is_not_sent() {
+    thread_local!(static MILLIS: Cell<u64> = const { Cell::new(1000) });
+    let mut rig = Rig::new();
+    rig.world.endpoint_options().clock = || MILLIS.get();
+    let mut publishes = ["a", "b"].map(|it| retained(it, "x", 1));
+    publishes[0].properties = properties(&[Property::MessageExpiry(1)]);
+    rig.inject(&publishes);
+    let client = rig.connect(persistent("c"));
+    rig.world.hold = true;
+    rig.subscribe(client, "+", 1);
+    let mut attaches = Vec::new();
+    while let Some((session, item)) = rig.world.waiting.pop_front() {
+        if matches!(
+            item,
+            Item::Request {
+                input: Input::Attach(_),
+                ..
+            }
+        ) {
+            attaches.push((session, item));
+        } else {
+            rig.world.item(session, item);
+        }
+        rig.expect(client, &[]);
+    }
+    assert!(rig.world.asked.iter().any(|it| it.contains("ReadRetained")));
+    MILLIS.set(4000);
+    rig.world.wait_ms(3000);
+    rig.world.waiting.extend(attaches);
+    rig.world.release();
+    rig.expect(client, &["SUBACK [1]", "b=x q1 #61441 retain"]);
 }

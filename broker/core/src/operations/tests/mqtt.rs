@@ -127,7 +127,8 @@ fn queues_that_only_have_the_names_of_mqtt_are_neither_limited_nor_deleted() {
         assert_eq!(world.run(1, operation), Ok(Answer::Done));
     }
     let topology = &world.topology;
-    let limits = topology.queues().map(|it| topology.options(it).max_length);
+    let queues = topology.queues().filter(|it| it.mqtt_store().is_none());
+    let limits = queues.map(|it| topology.options(it).max_length);
     assert_eq!(Vec::from_iter(limits), [None, None]);
 }
 
@@ -171,4 +172,43 @@ fn low_limit_on_sessions_is_shared_by_few_stores() {
         topology.choose_mqtt_layout("/", &64_u32.chooser(0))
     });
     assert_eq!(layouts, [StoreLayout::Narrow, StoreLayout::Wide]);
+}
+
+#[test]
+fn session_queue_and_stores_that_are_declared_across_an_upgrade_agree_on_the_shard() {
+    fn with_64_shards(topology: &Topology) -> OperationContext<'_> {
+        OperationContext {
+            shards: &64,
+            ..context(topology, 0)
+        }
+    }
+    // The two layouts put this client into different shards.
+    let name = "mqtt-subscription-sensor-1qos1";
+    let actor = Actor {
+        user: None,
+        vhost: Arc::from("/"),
+        session: None,
+    };
+    for (first_planned, first_committed) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
+        let mut world = upgraded();
+        let mut operations = [queue(name, true, false), Operation::DeclareMqttStores];
+        operations.rotate_left(first_planned);
+        let mut started = operations.map(|operation| {
+            let mut work = Work::default();
+            let context = with_64_shards(&world.topology);
+            let progress = Control::start(operation, &actor, &context, Token(7), &mut work);
+            world.topology.set_cluster_version(WIDE_LAYOUT_SINCE);
+            (progress, work)
+        });
+        started.rotate_left(first_committed);
+        for (mut progress, mut work) in started {
+            while let Progress::Waiting(control) = progress {
+                let response = world.carry_out(&mut work).expect("has a transaction");
+                progress = control.resume(response, &with_64_shards(&world.topology), &mut work);
+            }
+        }
+        let queue = world.vhost().queue(name.as_bytes()).expect("is declared");
+        let store = world.vhost().session_store(b"sensor-1");
+        assert_eq!(store.map(|it| it.row.shard), Some(queue.row.shard));
+    }
 }
