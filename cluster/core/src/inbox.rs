@@ -6,7 +6,7 @@
 
 mod queues;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use std::sync::Arc;
 
@@ -37,6 +37,9 @@ pub enum Input<I, T> {
     },
     /// An input for the state machine on the leader of a queue shard.
     Machine { shard: ShardId, input: I },
+    /// Any number of [`Self::Machine`] inputs that no later input relies on. They take turns with
+    /// the ordinary inputs, over as many steps as they need.
+    Series(VecDeque<(ShardId, I)>),
     /// A transaction for a shard of rows. If `wait` has a ticket, the result appears once in
     /// `Outputs::committed`. Other nodes get unlogged rows at the next tick, unless the response
     /// waits for them.

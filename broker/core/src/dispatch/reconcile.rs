@@ -21,6 +21,10 @@ use crate::topology::{Queue, Topology};
 /// before it has finished.
 const PAGE_QUEUES: usize = 1000;
 
+/// A page of tombstones starts at this position plus the id of its first queue. No queue has such
+/// an id. The positions follow those of all replicated queues, so the background check skips none.
+const TOMBSTONES: u64 = 1 << 62;
+
 /// The inputs that follow from changed rows of `store`. `topology` includes the changes.
 ///
 /// Unreadable rows are skipped, because [`Topology::apply`] reports them.
@@ -89,20 +93,42 @@ fn create(topology: &Topology, queue: &Queue) -> Input {
     }
 }
 
-/// A page of the inputs for a shard that this node has begun to lead, starting at queue `first`.
-/// Also returns the start of the next page. The pages cover every queue, and the last one has every
-/// tombstone. Later changes arrive through [`reconcile`].
+/// A page of the inputs for a shard that this node has begun to lead, from position `first` on.
+/// Also returns the start of the next page. The pages cover every queue, and then every tombstone.
+/// Later changes arrive through [`reconcile`].
 #[must_use]
 pub fn lead(topology: &Topology, shard: ShardId, first: QueueId) -> (Vec<Input>, Option<QueueId>) {
+    if first.0 >= TOMBSTONES && !first.is_local() {
+        return tombstone_page(topology, shard, QueueId(first.0 - TOMBSTONES));
+    }
     let mut queues = topology.queues_of_shard(shard, first);
     let page = queues.by_ref().take(PAGE_QUEUES);
     let mut inputs: Vec<Input> = page.map(|queue| create(topology, queue)).collect();
-    let next = queues.next().map(|queue| queue.id());
-    if next.is_none() {
-        let gone = topology.tombstones().filter(|it| it.shard == shard);
-        inputs.extend(gone.map(|it| Input::Drop { queue: it.queue }));
+    if let Some(queue) = queues.next() {
+        return (inputs, Some(queue.id()));
     }
+    let (drops, next) = tombstone_page(topology, shard, QueueId(0));
+    inputs.extend(drops);
     (inputs, next)
+}
+
+fn tombstone_page(
+    topology: &Topology,
+    shard: ShardId,
+    first: QueueId,
+) -> (Vec<Input>, Option<QueueId>) {
+    let mut inputs = Vec::new();
+    for it in topology
+        .tombstones_from(first)
+        .filter(|it| it.shard == shard)
+    {
+        // Local queues have no position. They do not exist yet when their shard gets its leader.
+        if inputs.len() >= PAGE_QUEUES && it.queue.0 < TOMBSTONES {
+            return (inputs, Some(QueueId(TOMBSTONES + it.queue.0)));
+        }
+        inputs.push(Input::Drop { queue: it.queue });
+    }
+    (inputs, None)
 }
 
 /// The queues from `first` on that a replica compares with its state in one step.
@@ -176,5 +202,29 @@ mod tests {
         assert!(created.eq(expected.map(|it| it.id())));
         let counts = topology.queue_counts().map(|(_, count)| count as usize);
         assert!(counts.eq([PAGE_QUEUES + 1; 3]));
+    }
+
+    #[test]
+    fn a_new_leader_gets_each_tombstone_of_its_shard_once_in_pages() {
+        let ids = (1..=4 * PAGE_QUEUES as u64 + 1).map(QueueId);
+        let rows = ids
+            .clone()
+            .zip([ShardId(1), ShardId(2)].into_iter().cycle());
+        let rows =
+            rows.map(|(queue, shard)| (Tombstone::key(queue), Tombstone { queue, shard }.encode()));
+        let topology = crate::testing::topology_of(rows.collect());
+
+        let (mut position, mut dropped) = (Some(QueueId(0)), Vec::new());
+        for len in [PAGE_QUEUES, PAGE_QUEUES, 1] {
+            let (page, next) = lead(&topology, ShardId(1), position.expect("a page is left"));
+            assert_eq!(page.len(), len);
+            dropped.extend(page.iter().map(|input| match input {
+                Input::Drop { queue } => *queue,
+                other => panic!("{other:?}"),
+            }));
+            position = next;
+        }
+        assert_eq!(position, None);
+        assert!(ids.step_by(2).eq(dropped));
     }
 }

@@ -10,27 +10,32 @@
 mod tests;
 
 use std::collections::VecDeque;
-use std::{mem, slice};
+use std::mem;
 
 use warren_cluster_core::broken;
 use warren_cluster_core::ids::{NodeId, ShardId};
+use warren_cluster_core::inbox::Input;
 use warren_cluster_core::rows::Change;
 
 use super::{Driver, LaneInput, LaneOutputs, changes};
 use crate::definitions::{QueueRow, RowStore, kind};
+use crate::dispatch::reconcile::reconcile;
 use crate::operations::incarnations;
+use crate::shard::input;
 use crate::topology::Topology;
 
 /// A topology that has only a part of a checkpoint's rows.
 pub struct StagedTopology {
     topology: Topology,
-    /// The changes that cause further work once the topology is complete. They omit bindings and
-    /// ordinary queues, which can number millions.
+    /// The changes that cause further work once the topology is complete. They omit bindings,
+    /// tombstones, and deleted or ordinary queues, which can number millions.
     notable: Vec<Change>,
+    /// The inputs that drop this node's deleted unlogged queues.
+    drops: VecDeque<(ShardId, input::Input)>,
 }
 
 impl StagedTopology {
-    fn add<D: Driver>(&mut self, driver: &mut D, chunk: Vec<Change>) {
+    fn add<D: Driver>(&mut self, driver: &mut D, mut chunk: Vec<Change>) {
         if let Some(version) = chunk.iter().rev().find_map(D::cluster_version) {
             self.topology.set_cluster_version(version);
         }
@@ -38,6 +43,13 @@ impl StagedTopology {
             changes::report_unreadable(driver, &first, &chunk);
         }
         let published = driver.topology();
+        self.drops.extend(incarnations::dropped(&published, &chunk));
+        // The leaders of logged shards get their tombstones when they reconcile.
+        let own = ShardId::queues_of(published.home());
+        let tombstones = Vec::from_iter(chunk.extract_if(.., |it| it.row.kind == kind::TOMBSTONE));
+        let drops = reconcile(&self.topology, RowStore::Replicated, &tombstones);
+        self.drops
+            .extend(drops.into_iter().filter(|it| it.0 == own));
         let notable = chunk.into_iter().filter(|it| is_notable(&published, it));
         self.notable.extend(notable);
     }
@@ -47,12 +59,9 @@ impl StagedTopology {
 /// the lane begins after the last chunk.
 fn is_notable(published: &Topology, change: &Change) -> bool {
     match (change.row.kind, &change.value) {
-        (kind::BINDING, _) | (kind::EXCHANGE, Some(_)) => false,
+        (kind::BINDING, _) | (kind::EXCHANGE, Some(_)) | (kind::QUEUE, None) => false,
         (kind::QUEUE, Some(value)) => {
             QueueRow::decode(value).is_ok_and(|row| is_tied_to(&row, published.home()))
-        }
-        (kind::QUEUE, None) => {
-            !incarnations::dropped(published, slice::from_ref(change)).is_empty()
         }
         _ => true,
     }
@@ -93,6 +102,9 @@ pub(super) fn apply_rows<D: Driver>(
         let notable = [(ShardId::DEFINITIONS, complete.notable)];
         changes::replace(driver, complete.topology, &notable, follow_ups);
         outputs.changes.extend(notable);
+        if !complete.drops.is_empty() {
+            follow_ups.push_back(Input::Series(complete.drops));
+        }
         return;
     }
     if !outputs.changes.is_empty() {
@@ -102,6 +114,7 @@ pub(super) fn apply_rows<D: Driver>(
         let staged = staged.get_or_insert_with(|| StagedTopology {
             topology: driver.topology(),
             notable: Vec::new(),
+            drops: VecDeque::new(),
         });
         staged.add(driver, mem::take(&mut outputs.staged));
     }

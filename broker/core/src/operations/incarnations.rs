@@ -303,10 +303,7 @@ pub fn orphans(after: &Topology, changes: &[Change]) -> Option<Transaction> {
         return None;
     }
     let mut transaction = Transaction::default();
-    for (store, row, version) in after.dangling_in(RowStore::Local) {
-        if after.is_elsewhere(store, version) {
-            continue;
-        }
+    for (_, row, version) in after.dangling_in(RowStore::Local) {
         let (preconditions, writes) = (&mut transaction.preconditions, &mut transaction.writes);
         preconditions.push(Precondition::Unchanged(row.clone(), version));
         writes.push(Write::Delete { row: row.clone() });

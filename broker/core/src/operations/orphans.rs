@@ -116,7 +116,6 @@ pub fn sweep(topology: &Topology, leads_definitions: bool, knows_all: bool, work
         .chain([RowStore::Local]);
     let mut gathered = [StoreBatches::default(), StoreBatches::default()];
     let dangling = stores.flat_map(|it| topology.dangling_in(it));
-    let dangling = dangling.filter(|it| swept(it.0, it.2));
     for (store, row, version) in dangling.take(SWEPT_MAX) {
         let mut writes = vec![Write::Delete { row: row.clone() }];
         writes.extend(topology.dangling_queue(&row).map(|queue| queue.put()));

@@ -55,7 +55,8 @@ impl Tombstone {
         }
     }
 
-    fn encode(self) -> Bytes {
+    #[must_use]
+    pub fn encode(self) -> Bytes {
         Writer::value(VERSION).u32(self.shard.0).finish()
     }
 

@@ -4,6 +4,7 @@
 use std::iter;
 use std::sync::Arc;
 
+use warren_cluster_core::ids::NodeId;
 use warren_cluster_core::rows::Version;
 
 use super::Binding;
@@ -19,7 +20,7 @@ pub(super) struct BindingIndex {
     /// The key is the destination's kind and name, the source, the routing key and the arguments.
     /// The value is the version, followed by one byte for a local row.
     by_destination: ByDestination,
-    /// A multiset of the source, the store, and the destination's kind and name.
+    /// A multiset of the source, the store, the owning node, and the destination's kind and name.
     by_source: PackedMap<512>,
 }
 
@@ -72,9 +73,15 @@ fn with_value<'a>(fields: BindingFields<'a>, mut value: &[u8]) -> BindingRef<'a>
     }
 }
 
+/// The node that owns the local row with this version, or 0.
+pub(super) fn node_of(version: Version) -> NodeId {
+    version.node().unwrap_or(NodeId(0))
+}
+
 fn put_source_key(binding: BindingRef<'_>, out: &mut Buffer) {
     put_string(out, binding.fields.source);
     out.push(binding.store as u8);
+    put_number(out, node_of(binding.version).0);
     put_destination(
         out,
         binding.fields.destination_kind,
@@ -146,25 +153,33 @@ impl BindingIndex {
         })
     }
 
+    /// The bindings of a source in one store. With a `node`, other nodes' bindings are not visited.
     pub(super) fn of_source<'a>(
         &'a self,
         vhost: &'a Arc<str>,
         source: &[u8],
         store: RowStore,
+        node: Option<NodeId>,
     ) -> impl Iterator<Item = Binding> {
         let mut record = Buffer::new();
         put_string(&mut record, source);
         record.push(store as u8);
+        if let Some(node) = node {
+            put_number(&mut record, node.0);
+        }
+        let mut current_node = NodeId(0);
         let mut destinations = self.by_source.with_prefix(&record);
         let (mut decoder, mut current) = (Decoder::new(vhost), None::<Scan<'a>>);
         iter::from_fn(move || {
             loop {
                 while let Some(binding) = current.as_mut().and_then(Scan::advance) {
-                    if binding.store == store {
+                    if binding.store == store && node_of(binding.version) == current_node {
                         return Some(decoder.decode(binding));
                     }
                 }
-                let (kind, name) = take_destination(&mut destinations.advance(&mut record)?);
+                let mut rest = destinations.advance(&mut record)?;
+                current_node = node.unwrap_or_else(|| NodeId(take_number(&mut rest)));
+                let (kind, name) = take_destination(&mut rest);
                 current = Some(self.scan(|prefix| {
                     put_destination(prefix, kind, name);
                     put_string(prefix, source);
@@ -173,13 +188,14 @@ impl BindingIndex {
         })
     }
 
-    /// The number of a source's bindings per store and destination.
+    /// The number of a source's bindings per store, node and destination.
     pub(super) fn counts_of_source(&self, source: &[u8]) -> impl Iterator<Item = u64> {
         let mut record = Buffer::new();
         put_string(&mut record, source);
         let mut destinations = self.by_source.with_prefix(&record);
         iter::from_fn(move || {
             let mut after_store = &destinations.advance(&mut record)?[1..];
+            take_number(&mut after_store);
             take_destination(&mut after_store);
             Some(codec::count(after_store))
         })

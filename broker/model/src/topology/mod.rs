@@ -567,6 +567,11 @@ impl Topology {
         self.indexes.tombstones.values()
     }
 
+    /// The tombstones of the queues whose ids are `first` or greater, ascending.
+    pub fn tombstones_from(&self, first: QueueId) -> impl Iterator<Item = &Tombstone> {
+        self.indexes.tombstones.range(first..).map(|it| it.1)
+    }
+
     /// Whether a queue was deleted and its shard has not yet confirmed that it dropped it.
     #[must_use]
     pub fn has_tombstone(&self, queue: QueueId) -> bool {
@@ -577,13 +582,29 @@ impl Topology {
     /// because no version can read them. They can be deleted on condition that they are unchanged.
     pub fn dangling(&self) -> impl Iterator<Item = (RowStore, RowKey, Version)> {
         let stores = [RowStore::Replicated, RowStore::Local].into_iter();
-        stores.flat_map(|store| self.dangling_in(store))
+        stores.flat_map(|store| self.dangling_of(store, None))
     }
 
-    /// The rows of [`Self::dangling`] that are in this store.
+    /// The rows of [`Self::dangling`] that are in this store and belong to no other node.
     pub fn dangling_in(
         &self,
         store: RowStore,
+    ) -> impl Iterator<Item = (RowStore, RowKey, Version)> {
+        let is_split = store == RowStore::Local && self.home != NodeId(0);
+        let nodes = match is_split {
+            true => vec![Some(NodeId(0)), Some(self.home)],
+            false => vec![None],
+        };
+        nodes
+            .into_iter()
+            .flat_map(move |node| self.dangling_of(store, node))
+    }
+
+    /// The dangling rows of one [node](binding_index::node_of), or of all nodes.
+    fn dangling_of(
+        &self,
+        store: RowStore,
+        node: Option<NodeId>,
     ) -> impl Iterator<Item = (RowStore, RowKey, Version)> {
         let indexes = &self.indexes;
         let listed = indexes
@@ -592,12 +613,14 @@ impl Topology {
             .map(|(row, it)| (it.store, row, it.version));
         let listed = listed
             .chain(indexes.unreadable.iter())
-            .filter(move |it| it.0 == store);
+            .filter(move |it| it.0 == store)
+            .filter(move |it| node.is_none_or(|node| node == binding_index::node_of(it.2)));
         let sourceless = indexes
             .missing_sources
             .iter()
             .filter_map(move |(vhost, source)| {
-                Some(self.vhost(vhost)?.bindings.of_source(vhost, source, store))
+                let bindings = &self.vhost(vhost)?.bindings;
+                Some(bindings.of_source(vhost, source, store, node))
             });
         let sourceless = sourceless
             .flatten()

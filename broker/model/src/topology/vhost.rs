@@ -139,7 +139,7 @@ impl Vhost {
     /// The bindings that lead from an exchange, whether or not it exists.
     pub fn bindings_of_source(&self, source: &[u8]) -> impl Iterator<Item = Binding> {
         let stores = [RowStore::Replicated, RowStore::Local].into_iter();
-        stores.flat_map(move |store| self.bindings.of_source(&self.name, source, store))
+        stores.flat_map(move |store| self.bindings.of_source(&self.name, source, store, None))
     }
 
     /// Whether any binding leads from this exchange.

@@ -10,6 +10,7 @@
 use std::collections::VecDeque;
 
 use super::Input;
+use crate::ids::ShardId;
 use crate::limits::Limits;
 use crate::peer_message::TrafficClass;
 
@@ -85,6 +86,18 @@ impl<I, T> Inbox<I, T> {
     pub fn put_first(&mut self, mut follow_ups: VecDeque<Input<I, T>>) {
         follow_ups.append(&mut self.follow_ups);
         self.follow_ups = follow_ups;
+    }
+
+    /// Returns the first input of a series, and queues the rest as an ordinary input.
+    pub(crate) fn advance_series(
+        &mut self,
+        mut series: VecDeque<(ShardId, I)>,
+    ) -> Option<(ShardId, I)> {
+        let first = series.pop_front();
+        if !series.is_empty() {
+            self.push_back(Input::Series(series));
+        }
+        first
     }
 
     #[inline]
@@ -200,5 +213,25 @@ mod tests {
         inbox.put_first((0..3 * STEP_INPUTS).map(|_| Input::Tick).collect());
         let position = step(&mut inbox).iter().position(Input::is_urgent);
         assert_eq!(position, Some(3 * STEP_INPUTS));
+    }
+
+    #[test]
+    fn series_among_the_follow_ups_keeps_to_the_budget_of_each_step() {
+        let limits = Limits {
+            step_inputs: STEP_INPUTS,
+            ..Limits::default()
+        };
+        let mut inbox = Inbox::<usize, ()>::default();
+        let series = (0..3 * STEP_INPUTS).map(|it| (ShardId(1), it));
+        inbox.put_first([Input::Series(series.clone().collect())].into());
+        let mut taken = Vec::new();
+        for total in [STEP_INPUTS + 1, 2 * STEP_INPUTS + 1, 3 * STEP_INPUTS] {
+            let mut budget = StepBudget::new(&limits, true);
+            while let Some(Input::Series(rest)) = inbox.pop(&mut budget) {
+                taken.extend(inbox.advance_series(rest));
+            }
+            assert_eq!(taken.len(), total);
+        }
+        assert!(inbox.is_empty() && series.eq(taken));
     }
 }

@@ -1,5 +1,7 @@
 //! Dispatches each input of a step to the component that handles it.
 
+use std::collections::VecDeque;
+
 use bytes::Bytes;
 
 use super::routes::Arrival;
@@ -28,6 +30,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                     ticket,
                 } => self.submit_batch(shard, batch, ticket, now, outputs),
                 Input::Machine { shard, input } => self.submit_input(shard, input, now, outputs),
+                Input::Series(series) => self.continue_series(series, inputs, now, outputs),
                 Input::Transact {
                     shard,
                     transaction,
@@ -80,6 +83,18 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             }
         }
         Ok(())
+    }
+
+    fn continue_series(
+        &mut self,
+        series: VecDeque<(ShardId, M::Input)>,
+        inputs: &mut Inbox<M::Input, T>,
+        now: Now,
+        outputs: &mut Outputs<M::Effect, T>,
+    ) {
+        if let Some((shard, input)) = inputs.advance_series(series) {
+            self.submit_input(shard, input, now, outputs);
+        }
     }
 
     fn submit_batch(

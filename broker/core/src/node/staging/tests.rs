@@ -1,14 +1,12 @@
 //! Tests that a staged topology has no effect until it is complete.
 
 use warren_cluster_core::ids::Incarnation;
-use warren_cluster_core::inbox::Input;
 use warren_cluster_core::rows::Version;
 
 use super::*;
 use crate::amqp091::tests::world::{HOME, World};
-use crate::definitions::{Owner, QueueKey};
+use crate::definitions::{Owner, QueueKey, Tombstone};
 use crate::ids::{QueueId, SessionId};
-use crate::shard::input;
 
 /// The version of the checkpoint.
 const INSTALLED: Version = Version(900);
@@ -50,6 +48,16 @@ fn last_chunk(changes: Vec<Change>) -> LaneOutputs {
         restored: Some(INSTALLED),
         ..LaneOutputs::default()
     }
+}
+
+fn dropped_in_series(follow_ups: &[LaneInput]) -> Vec<QueueId> {
+    let Some(Input::Series(series)) = follow_ups.last() else {
+        panic!("{follow_ups:?}");
+    };
+    Vec::from_iter(series.iter().map(|it| match &it.1 {
+        input::Input::Drop { queue } => *queue,
+        other => panic!("{other:?}"),
+    }))
 }
 
 fn has(world: &World, name: &str) -> bool {
@@ -132,9 +140,28 @@ fn own_queues_of_an_early_chunk_are_cleaned_up_after_the_last_one() {
     assert!(step(&mut world, chunk(changes)).is_empty());
     assert!(world.cleanups.is_empty());
     let follow_ups = step(&mut world, last_chunk(Vec::new()));
-    assert!(follow_ups.iter().any(|it| matches!(
-        it,
-        Input::Machine { input: input::Input::Drop { queue }, .. } if *queue == dropped
-    )));
+    assert_eq!(dropped_in_series(&follow_ups), [dropped]);
     assert_eq!(world.cleanups.len(), 1);
+}
+
+#[test]
+fn tombstones_cause_one_follow_up_that_drops_only_own_queues() {
+    let mut world = World::new();
+    let shards = [ShardId::queues_of(HOME.node), ShardId(1)];
+    let changes = (100..200)
+        .zip(shards.into_iter().cycle())
+        .map(|(id, shard)| {
+            let queue = QueueId(id);
+            Change {
+                row: Tombstone::key(queue),
+                value: Some(Tombstone { queue, shard }.encode()),
+                version: Version(id + 100),
+            }
+        });
+    assert!(step(&mut world, chunk(changes.collect())).is_empty());
+    let follow_ups = step(&mut world, last_chunk(Vec::new()));
+    assert_eq!(follow_ups.len(), 1);
+    let own = Vec::from_iter((100..200).step_by(2).map(QueueId));
+    assert_eq!(dropped_in_series(&follow_ups), own);
+    assert_eq!(world.topology.tombstones().count(), 100);
 }

@@ -1,5 +1,7 @@
 //! Tests topology lookups before and after deletions.
 
+use warren_cluster_core::ids::Incarnation;
+
 use super::*;
 use crate::definitions::{Tombstone, kind};
 
@@ -360,4 +362,53 @@ fn queues_that_swap_their_ids_keep_their_bindings() {
         assert_eq!(routed, Ok(vec![name.to_owned()]));
     }
     assert_eq!(world.topology.dangling().count(), 0);
+}
+
+#[test]
+fn dangling_rows_of_other_nodes_are_left_to_those_nodes() {
+    let mut world = World::new();
+    world.topology.set_home(NodeId(2));
+    world.queue(RowStore::Local, "q", true);
+    for node in 1..=3 {
+        let first = Version::local(NodeId(node), Incarnation(1));
+        world.versions.insert(RowStore::Local, first.0);
+        for queue in ["q", "missing"] {
+            world.bind(RowStore::Local, &bound("x", queue, &node.to_string()), true);
+        }
+    }
+    let own = world.topology.dangling_in(RowStore::Local);
+    assert!(own.map(|it| it.2.node()).eq([Some(NodeId(2)); 2]));
+    assert_eq!(world.topology.dangling().count(), 6);
+    let vhost = world.topology.vhost("/").expect("it exists");
+    assert_eq!(vhost.bindings_of_source(b"x").count(), 6);
+    assert_eq!(vhost.count_bindings_of_source(b"x"), 6);
+}
+
+#[test]
+fn queues_of_many_vhosts_share_their_fields_until_they_are_deleted() {
+    let mut world = World::empty();
+    let vhosts = Vec::from_iter((0..260).map(|it| format!("v{it}")));
+    for vhost in &vhosts {
+        world.put_vhost(vhost);
+    }
+    let set_all = |world: &mut World, round: u8, is_present: bool| {
+        for vhost in &vhosts {
+            for shard in 1..=64_u8 {
+                let row = QueueRow::durable_classic(ShardId(shard.into()));
+                let name = &[round, shard];
+                let key = QueueKey { vhost, name }.encode();
+                world.change(RowStore::Replicated, key, is_present.then(|| row.encode()));
+            }
+        }
+    };
+    set_all(&mut world, 1, true);
+    set_all(&mut world, 2, true);
+    let fields = world.topology.queues().map(|it| Arc::as_ptr(&it.shared));
+    assert_eq!(
+        std::collections::BTreeSet::from_iter(fields).len(),
+        260 * 64
+    );
+    set_all(&mut world, 1, false);
+    set_all(&mut world, 2, false);
+    assert!(world.topology.indexes.recent_rows.is_empty());
 }

@@ -20,8 +20,6 @@ const REQUEST_TIMEOUT_MILLIS: u64 = 1_000;
 const PATIENT_MILLIS: u64 = 2_000;
 /// After this time without a response, the install is abandoned.
 const SILENCE_MILLIS_MAX: u64 = 10_000;
-/// How long a sender is asked to keep its entries while the new state is being saved.
-const SAVING_MILLIS_MAX: u64 = 30_000;
 /// No more bodies are requested while this many bytes wait for the disk.
 const PENDING_BYTES_MAX: u64 = 4 << 20;
 
@@ -346,7 +344,7 @@ impl<M: Machine> Install<M> {
         let source = &self.source;
         !matches!(self.phase, Phase::Checkpoint { .. } | Phase::Bodies(_))
             && (source.shard, source.from, source.index) == (offer.shard, offer.from, offer.index)
-            && offer.now < self.heard.plus_millis(SAVING_MILLIS_MAX)
+            && offer.now < self.heard.plus_millis(saving_millis_max(source.bytes))
     }
 
     /// The new state's machine.
@@ -429,10 +427,29 @@ impl<M: Machine> Install<M> {
     }
 }
 
+/// How long a sender is asked to keep its entries while the new state is being saved. With a fixed
+/// time, a state that takes longer to save could be installed again and again.
+fn saving_millis_max(checkpoint_bytes: u64) -> u64 {
+    const MILLIS_MIN: u64 = 30_000;
+    const BYTES_PER_MILLI: u64 = 8 << 10;
+    (checkpoint_bytes / BYTES_PER_MILLI).clamp(MILLIS_MIN, 100 * MILLIS_MIN)
+}
+
 fn invalid_checkpoint(cause: &'static str) -> Malformed {
     Malformed {
         what: "checkpoint from a peer",
         at: 0,
         cause,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn time_to_save_a_checkpoint_grows_with_its_size_up_to_a_limit() {
+        let seconds = [0, 1 << 30, u64::MAX].map(|it| saving_millis_max(it) / 1000);
+        assert_eq!(seconds, [30, 131, 3000]);
     }
 }
