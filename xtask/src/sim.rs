@@ -46,6 +46,7 @@ pub(crate) const BREAKS: &[(&str, Mode)] = &[
     ("stale_definitions", Mode::Cluster),
     ("load_omits_binding", Mode::Node),
     ("staged_chunks_forgotten", Mode::Cluster),
+    ("deferred_without_deadline", Mode::Cluster),
     ("group_results_swapped", Mode::Cluster),
     ("response_before_own_entry", Mode::Cluster),
     ("wrong_clock", Mode::Cluster),

@@ -331,6 +331,12 @@ pub trait Machine {
         context: &mut Context<'_, Self::Effect>,
     ) -> Result<(), Malformed>;
 
+    /// Whether a numbered batch must wait, because an earlier input could still change its result.
+    /// `lacks_inputs` is true if the machine has yet to receive earlier inputs of the batch's node.
+    fn awaits_inputs(&self, _commands: u32, _payload: &[u8], _lacks_inputs: bool) -> bool {
+        false
+    }
+
     /// Decides whether a numbered batch is appended as the entry `at`. Entries up to `applied` are
     /// applied.
     fn admit(&mut self, _commands: u32, _payload: &[u8], _at: Index, _applied: Index) -> Admission {

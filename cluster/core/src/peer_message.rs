@@ -186,7 +186,12 @@ impl PeerMessage {
     pub fn class(&self) -> TrafficClass {
         match self {
             Self::Raft(message) if !message.is_urgent() => TrafficClass::Data,
-            Self::Propose { .. } | Self::Post { .. } => TrafficClass::Data,
+            Self::Propose { .. }
+            | Self::Post { .. }
+            | Self::Client {
+                message: ClientMessage::InputsSent { .. },
+                ..
+            } => TrafficClass::Data,
             Self::Client { message, .. } if message.is_bulk() => TrafficClass::Effects,
             Self::Transfer(transfer) if transfer.is_bulk() => TrafficClass::Data,
             Self::Relayed(relayed) => relayed.class,

@@ -286,6 +286,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         let mut any = self.propose_urgent(now);
         let time = self.next_time(now);
         any |= self.propose_deferred(time);
+        any |= self.release_held_batches(time);
         while self.may_serve()
             && !self.holds_own_batches()
             && self.consensus.takes_proposals()

@@ -232,6 +232,15 @@ impl Machine for Shard {
         self.apply_entry(meta, payload, context)
     }
 
+    fn awaits_inputs(&self, commands: u32, payload: &[u8], lacks_inputs: bool) -> bool {
+        // Settles that have arrived still wait until the claims are restored.
+        self.slots.some_deduplicate_while_queued()
+            && (lacks_inputs
+                || self.leader.barrier.is_some()
+                || !self.leader.late_claims.is_empty())
+            && self.depends_on_settle(commands, payload)
+    }
+
     fn admit(&mut self, commands: u32, payload: &[u8], at: Index, applied: Index) -> Admission {
         self.admit_batch(commands, payload, at, applied)
     }

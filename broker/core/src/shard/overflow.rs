@@ -5,7 +5,7 @@
 //! batches routed before the limit was set, and messages admitted for a consumer that is parked or
 //! then stops.
 //!
-//! The leader also defers a duplicate while the settle of its original may be waiting for a claim.
+//! The leader also finds the duplicates that must not overtake the settle of their original.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -249,10 +249,6 @@ impl Shard {
         at: Index,
         applied: Index,
     ) -> Admission {
-        if self.slots.some_deduplicate_while_queued() && self.may_overtake_settle(commands, payload)
-        {
-            return Admission::Defer;
-        }
         if !self.slots.some_refuse() {
             return Admission::Accept;
         }
@@ -280,15 +276,10 @@ impl Shard {
         }
     }
 
-    /// Whether a queue would drop a message of the batch as a duplicate, although the settle of the
-    /// original may be waiting for a claim.
+    /// Whether a queue would drop a message of the batch as a duplicate, but would store it
+    /// after the settle of the original.
     #[inline(never)]
-    fn may_overtake_settle(&self, commands: u32, payload: &[u8]) -> bool {
-        let holds_settles = self.leader.barrier.is_some() || !self.leader.late_claims.is_empty();
-        // An unlogged shard would accept a deferred batch without checking its length limits.
-        if !holds_settles || !self.options.logged {
-            return false;
-        }
+    pub(super) fn depends_on_settle(&self, commands: u32, payload: &[u8]) -> bool {
         let mut reader = Reader::new("batch", payload);
         let mut all = (0..commands).map_while(|_| command::decode(&mut reader).ok());
         all.any(|command| {

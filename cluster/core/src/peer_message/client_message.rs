@@ -4,17 +4,19 @@
 //! ignored.
 //!
 //! Layout, little endian: kind u8, term u64, incarnation u64, then: input or effect: number u64,
-//! the rest its bytes; ack: received u64, acked_below u64, resend u8.
+//! the rest its bytes; ack: received u64, acked_below u64, resend u8; inputs sent: origin u64,
+//! last u64.
 
 use bytes::{Buf, BufMut, Bytes};
 
-use crate::ids::{Incarnation, Seq, Term};
+use crate::ids::{Incarnation, OriginId, Seq, Term};
 use crate::read;
 use crate::send_buffer::{Parts, SendBuffer, detached};
 
 const INPUT: u8 = 1;
 const EFFECT: u8 = 2;
 const ACK: u8 = 3;
+const INPUTS_SENT: u8 = 4;
 
 /// A message on one of the two reliable channels between a node and a leader.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -31,6 +33,8 @@ pub enum ClientMessage {
         acked_below: Seq,
         resend: bool,
     },
+    /// The next batches of `origin` follow the inputs up to `last`. Needs cluster version 5.
+    InputsSent { origin: OriginId, last: Seq },
 }
 
 impl ClientMessage {
@@ -47,7 +51,7 @@ impl ClientMessage {
                 bytes.iter().map(Bytes::len).sum::<usize>() >= Self::CONTROL_BYTES_MAX
             }
             Self::Effect { .. } => true,
-            Self::Ack { .. } => false,
+            Self::Ack { .. } | Self::InputsSent { .. } => false,
         }
     }
 
@@ -80,6 +84,13 @@ impl ClientMessage {
                 head.put_u64_le(acked_below.0);
                 head.put_u8(u8::from(*resend));
             }
+            Self::InputsSent { origin, last } => {
+                head.put_u8(INPUTS_SENT);
+                head.put_u64_le(term.0);
+                head.put_u64_le(incarnation.0);
+                head.put_u64_le(origin.0);
+                head.put_u64_le(last.0);
+            }
         }
     }
 
@@ -109,6 +120,10 @@ impl ClientMessage {
                     Ok(_) => return Err("invalid boolean"),
                     Err(_) => return Err(read::TRUNCATED),
                 },
+            },
+            INPUTS_SENT => Self::InputsSent {
+                origin: OriginId(read::u64(rest)?),
+                last: Seq(read::u64(rest)?),
             },
             _ => return Err("unknown message type"),
         };

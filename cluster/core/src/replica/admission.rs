@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
+use super::clients::HeldBatches;
 use super::{Replica, refusal};
 use crate::batch::{Batch, HEADER_BYTES, Header, Kind};
 use crate::dedup::Origins;
@@ -23,6 +24,7 @@ pub(super) struct AdmissionState {
     /// Entries that wait for the machine's decision, without duplicates. The origins' windows limit
     /// their size. After a leader change, their nodes resend them.
     deferred: VecDeque<(Header, Bytes)>,
+    pub(super) held: HeldBatches,
 }
 
 impl AdmissionState {
@@ -65,6 +67,7 @@ impl AdmissionState {
             self.term = term;
             self.next.clear();
             self.deferred.clear();
+            self.held = HeldBatches::default();
         }
     }
 }
@@ -103,6 +106,11 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             return self.propose(entry);
         };
         self.admission.lead(self.consensus.leader_term());
+        !self.hold_batch(header, &entry) && self.judge_in_order(header, entry, time)
+    }
+
+    /// Judges an entry, or queues it behind the deferred ones. Returns whether it was proposed.
+    pub(super) fn judge_in_order(&mut self, header: Header, entry: Bytes, time: Time) -> bool {
         if self.admission.deferred.is_empty() {
             return self.judge(header, entry, time).unwrap_or(false);
         }

@@ -9,6 +9,7 @@
 //!   the sender had.
 
 mod ack_delay;
+mod held_batches;
 mod input_list;
 #[cfg(test)]
 mod tests;
@@ -30,6 +31,7 @@ use crate::send_buffer::joined;
 use crate::timing::DECLARE_DOWN_MILLIS;
 
 use ack_delay::AckDelay;
+pub(super) use held_batches::HeldBatches;
 use input_list::InputList;
 
 /// The interval at which a node that was declared down is asked for a new claim.
@@ -81,6 +83,9 @@ pub(super) struct LocalClient<M: Machine> {
     last: Seq,
     /// The number of inputs in the items for a leader on another node.
     sent_inputs: u64,
+    /// Batches follow a report of the newest input. This begins with the first settle for another
+    /// node, and never ends, because the leader would keep using an outdated report.
+    reports_inputs: bool,
     /// The number of times that the leader has announced itself without having this node's claim.
     announcements: u8,
     sender: Sender,
@@ -144,6 +149,7 @@ impl<M: Machine> LocalClient<M> {
             reactions: Vec::new(),
             last: Seq(0),
             sent_inputs: 0,
+            reports_inputs: false,
             announcements: 0,
             sender: Sender::default(),
             receiver: Receiver::default(),
@@ -160,8 +166,8 @@ impl<M: Machine> LocalClient<M> {
     }
 
     /// The position of the last acknowledged input among all inputs since the claim.
-    fn acked_inputs(&self) -> Seq {
-        Seq(self.sent_inputs - self.sender.count() as u64)
+    fn acked_inputs(&self) -> u64 {
+        self.sent_inputs - self.sender.count() as u64
     }
 
     /// Queues reads for the leader. A consumer has one read in flight, which bounds their number.
@@ -262,7 +268,8 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             return;
         };
         let here = leader.1 == self.origin.node();
-        if self.client.claimed != Some(leader) {
+        let is_new_claim = self.client.claimed != Some(leader);
+        if is_new_claim {
             self.client.claimed = Some(leader);
             self.client.last = Seq(0);
             self.client.sent_inputs = 0;
@@ -282,16 +289,19 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             let unsettled = self.client.sessions.take_unsettled();
             self.send_all(unsettled.into_iter(), known, resources);
         }
-        if self.client.waiting.is_empty() {
-            return;
+        if !self.client.waiting.is_empty() {
+            if self.is_known(here) {
+                let mut waiting = std::mem::take(&mut self.client.waiting);
+                self.send_all(waiting.drain(..), known, resources);
+                self.client.waiting = waiting;
+            } else {
+                self.origin.want_open();
+            }
         }
-        if !self.is_known(here) {
-            self.origin.want_open();
-            return;
+        if is_new_claim {
+            // The leader may hold batches for the inputs of the previous claim.
+            self.report_inputs(resources.mail);
         }
-        let mut waiting = std::mem::take(&mut self.client.waiting);
-        self.send_all(waiting.drain(..), known, resources);
-        self.client.waiting = waiting;
     }
 
     /// The leader, if it can accept this node's inputs now.
@@ -351,6 +361,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             let numbered = client.sender.push(parts, count);
             debug_assert_eq!(numbered, client.last, "the channel numbers items alike");
         }
+        client.reports_inputs |= resources.packs_inputs && client.sessions.has_in_flight();
     }
 
     pub(super) fn send_client_message(
@@ -396,6 +407,10 @@ impl<M: Machine, T: Copy> Replica<M, T> {
                 }
                 self.handle_inputs(from, known, resources)
             }
+            ClientMessage::InputsSent { origin, last } => {
+                self.handle_report(from, (term, incarnation), origin, last);
+                Ok(())
+            }
             ClientMessage::Effect { seq, bytes } => {
                 let known_leader = self.client.claimed == Some((term, from));
                 let known_leader = known_leader && incarnation == self.client.incarnation;
@@ -418,27 +433,8 @@ impl<M: Machine, T: Copy> Replica<M, T> {
                 acked_below,
                 resend,
             } => {
-                if self.client.claimed == Some((term, from))
-                    && incarnation == self.client.incarnation
-                {
-                    self.client.sender.acked(received, now);
-                    self.paced.inputs_acked(self.client.acked_inputs());
-                    self.client.sessions.logged(acked_below);
-                    if received > Seq(0) && self.client.lease.confirm(now) {
-                        self.client.receiver.request_resend();
-                    }
-                    if resend {
-                        self.client.resend_requested(received, acked_below, now);
-                    }
-                } else if self.serving_term == Some(term)
-                    && let Some(remote) = self.remote_clients.nodes.get_mut(&from)
-                    && remote.incarnation == incarnation
-                {
-                    remote.sender.acked(received, now);
-                    if resend {
-                        remote.sender.gap_reported(now);
-                    }
-                }
+                let ack = (received, acked_below, resend);
+                self.handle_ack(from, (term, incarnation), ack, now);
                 Ok(())
             }
         }

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use super::Replica;
 use crate::batch::Batch;
-use crate::ids::{Now, Seq};
+use crate::ids::Now;
 use crate::machine::Machine;
 
 /// A chunk count that marks a round as full, so that it takes no more chunks.
@@ -29,14 +29,15 @@ impl RoundSize {
     pub(crate) const FULL_CHUNK: usize = 1 << 16;
 }
 
+/// An input's position is the number of inputs from the claim up to that input.
 pub(super) struct PacedBatches<T> {
-    /// The waiting batches of each source. Each has its ticket, and the number of the input that
+    /// The waiting batches of each source. Each has its ticket, and the position of the input that
     /// must reach the leader before it, or 0.
-    by_source: BTreeMap<u64, VecDeque<(Batch, T, Seq)>>,
-    /// The number of each source's newest delayed input.
-    delayed_inputs: BTreeMap<u64, Seq>,
-    /// The number of the newest input that the leader has acknowledged.
-    acked: Seq,
+    by_source: BTreeMap<u64, VecDeque<(Batch, T, u64)>>,
+    /// The position of each source's newest delayed input.
+    delayed_inputs: BTreeMap<u64, u64>,
+    /// The position of the newest input that the leader has acknowledged.
+    acked: u64,
     /// The shard accepts no publishes, because disks are full.
     is_blocked: bool,
     /// The keys of `by_source`, in the order of their turns.
@@ -54,7 +55,7 @@ impl<T> PacedBatches<T> {
             bytes: 0,
             round_end: 0,
             delayed_inputs: BTreeMap::new(),
-            acked: Seq(0),
+            acked: 0,
             is_blocked: false,
         }
     }
@@ -63,24 +64,23 @@ impl<T> PacedBatches<T> {
         self.bytes
     }
 
-    pub(super) fn input_delayed(&mut self, source: u64, seq: Seq) {
-        self.delayed_inputs.insert(source, seq);
+    pub(super) fn input_delayed(&mut self, source: u64, position: u64) {
+        self.delayed_inputs.insert(source, position);
     }
 
-    pub(super) fn inputs_acked(&mut self, upto: Seq) {
+    pub(super) fn inputs_acked(&mut self, upto: u64) {
         self.acked = self.acked.max(upto);
-        self.delayed_inputs.retain(|_, seq| *seq > upto);
+        self.delayed_inputs.retain(|_, position| *position > upto);
     }
 
-    /// Forgets the numbers of the delayed inputs, because a new claim numbers its inputs from the
-    /// start.
+    /// Forgets the positions of the delayed inputs, because a new claim counts from the start.
     pub(super) fn forget_inputs(&mut self) {
-        self.acked = Seq(0);
+        self.acked = 0;
         self.delayed_inputs.clear();
         self.by_source
             .values_mut()
             .flatten()
-            .for_each(|it| it.2 = Seq(0));
+            .for_each(|it| it.2 = 0);
     }
 
     fn must_hold(&self, batch: &Batch) -> bool {
@@ -100,7 +100,7 @@ impl<T> PacedBatches<T> {
     }
 
     /// Whether a batch can be released. `chunks` counts the chunks of this round so far.
-    fn is_due(&self, (batch, _, input): &(Batch, T, Seq), chunks: u16) -> bool {
+    fn is_due(&self, (batch, _, input): &(Batch, T, u64), chunks: u16) -> bool {
         *input <= self.acked && (batch.per_round() == 0 || chunks < batch.per_round())
     }
 
@@ -208,13 +208,13 @@ mod tests {
     #[test]
     fn batch_is_released_once_its_publishers_earlier_inputs_are_acknowledged() {
         let mut paced = PacedBatches::new();
-        paced.input_delayed(1, Seq(5));
+        paced.input_delayed(1, 5);
         assert!(paced.must_hold(&batch(1, 0)) && !paced.must_hold(&batch(2, 0)));
         paced.push(batch(1, 0), ());
-        paced.input_delayed(1, Seq(9));
+        paced.input_delayed(1, 9);
         paced.push(batch(1, 0), ());
         for (acked, released) in [(4, 0), (5, 1), (8, 0)] {
-            paced.inputs_acked(Seq(acked));
+            paced.inputs_acked(acked);
             assert_eq!(paced.next_round(ROUND_IS_FULL).len(), released);
         }
         paced.forget_inputs();

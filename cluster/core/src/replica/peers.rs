@@ -203,7 +203,11 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             return;
         };
         let time = self.next_time(now);
+        let mut is_first = true;
         while let Some(entry) = self.origin.next_entry(now, time, WINDOW_BYTES) {
+            if std::mem::take(&mut is_first) {
+                self.report_inputs(mail);
+            }
             mail.send(node, self.shard(), &PeerMessage::Propose { known, entry });
         }
     }

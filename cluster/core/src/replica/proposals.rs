@@ -33,6 +33,9 @@ fn deadline(commands: &Batch, since: Instant) -> Instant {
 
 impl<M: Machine, T: Copy> Replica<M, T> {
     pub(super) fn proposals_deadline(&self) -> Option<Instant> {
+        if is_deferred(&self.proposals) && broken!("deferred_without_deadline") {
+            return None;
+        }
         Some(deadline(&self.proposals, self.proposals_since?))
     }
 

@@ -14,6 +14,11 @@ use crate::send_buffer::SendBuffer;
 #[derive(Default)]
 pub(crate) struct Stub;
 
+impl Stub {
+    /// A command whose result depends on the earlier inputs of its node.
+    pub(crate) const DEPENDENT: &[u8] = b"dependent";
+}
+
 type Step<'a> = Context<'a, NodeId>;
 
 impl Machine for Stub {
@@ -26,6 +31,10 @@ impl Machine for Stub {
         let (segment, offset) = (SegmentId::NOWHERE, 0);
         let place = BodyLocation { segment, offset };
         out.extend(ids.map(|id| LiveRef { id, place, len: 1 }));
+    }
+
+    fn awaits_inputs(&self, _: u32, payload: &[u8], lacks_inputs: bool) -> bool {
+        lacks_inputs && payload == Self::DEPENDENT
     }
 
     fn blank(&self) -> Self {
@@ -81,7 +90,7 @@ impl ShardClient<(), NodeId> for Stub {
     }
     fn logged(&mut self, _: Seq) {}
     fn has_in_flight(&self) -> bool {
-        false
+        true
     }
     fn claim(&mut self, _: NodeId, _: bool) -> Option<()> {
         None

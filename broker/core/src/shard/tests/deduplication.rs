@@ -2,7 +2,7 @@
 
 use warren_cluster_core::batch::Batch;
 use warren_cluster_core::ids::NodeId;
-use warren_cluster_core::machine::Admission;
+use warren_cluster_core::machine::{Admission, Machine};
 use warren_protocol::{FieldTable, FieldValue, Properties};
 
 use super::queue_of;
@@ -112,8 +112,8 @@ fn duplicates_are_detected_after_a_checkpoint_and_a_replay() {
     assert_eq!(rig.store.held.len(), held + 1, "that one is forgotten");
 }
 
-/// Offers one batch with a message for each id.
-fn offer(rig: &mut Rig, ids: &[i32]) -> Admission {
+/// A batch with a message for each id.
+fn batch_of(ids: &[i32]) -> Batch {
     let mut batch = Batch::default();
     for &id in ids {
         let headers = FieldTable::new().with("id", id);
@@ -124,7 +124,25 @@ fn offer(rig: &mut Rig, ids: &[i32]) -> Admission {
         };
         batch.push(|out| encode_enqueue(out, &[queue_of(0)], None, &parts));
     }
-    rig.offer(batch)
+    batch
+}
+
+fn waits(rig: &Rig, ids: &[i32], lacks_inputs: bool) -> bool {
+    let batch = batch_of(ids);
+    rig.shard
+        .awaits_inputs(batch.commands(), batch.payload(), lacks_inputs)
+}
+
+#[test]
+fn only_a_duplicate_waits_for_missing_inputs_in_logged_and_unlogged_shards() {
+    for is_logged in [false, true] {
+        let mut rig = Rig::new(is_logged);
+        create(&mut rig, 1, &options("id", 0));
+        publish(&mut rig, 7);
+        assert!(waits(&rig, &[8, 7], true));
+        assert!(!waits(&rig, &[8], true));
+        assert!(!waits(&rig, &[7], false));
+    }
 }
 
 /// Claims the first message for a holder on `node`.
@@ -163,13 +181,15 @@ fn republished_value_is_stored_if_the_acknowledgement_waits_for_a_claim() {
             last: MessageId(1),
             verdict: Verdict::Ack,
         }));
-        assert_eq!(offer(&mut rig, &[8]), Admission::Accept);
-        assert_eq!(offer(&mut rig, &[9, 7]), Admission::Defer);
+        assert!(!waits(&rig, &[8], false));
+        assert_eq!(rig.offer(batch_of(&[8])), Admission::Accept);
+        assert!(waits(&rig, &[9, 7], false));
         if !is_late {
             rig.node_down(other);
         }
         rig.flush();
-        assert_eq!(offer(&mut rig, &[9, 7]), Admission::Accept);
+        assert!(!waits(&rig, &[9, 7], false));
+        assert_eq!(rig.offer(batch_of(&[9, 7])), Admission::Accept);
         rig.commit();
         let slot = rig.shard.slots.get(queue_of(0)).expect("was created");
         let ids = slot.queue.messages.range(0..=u64::MAX).map(|it| it.0);
@@ -185,5 +205,5 @@ fn duplicate_does_not_wait_for_claims_if_values_outlive_their_messages() {
     publish(&mut rig, 7);
     rig.follow();
     rig.lead(&[NodeId(2)]);
-    assert_eq!(offer(&mut rig, &[7]), Admission::Accept);
+    assert!(!waits(&rig, &[7], true));
 }

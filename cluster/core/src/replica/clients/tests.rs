@@ -199,7 +199,7 @@ fn deliveries_made_before_a_claim_are_not_sent_after_it() {
     });
 }
 
-fn with_resources(test: impl FnOnce(&mut StepResources<'_, NodeId>)) {
+pub(super) fn with_resources(test: impl FnOnce(&mut StepResources<'_, NodeId>)) {
     let mut log = Log::blank(log::Options::new(1));
     let mut resources = StepResources {
         now: Now::default(),
@@ -230,6 +230,6 @@ fn inputs_share_items_only_after_the_upgrade_and_are_counted_individually() {
         });
         assert_eq!(replica.client.last, Seq(items));
         replica.client.sender.acked(Seq(2), Instant(0));
-        assert_eq!(replica.client.acked_inputs(), Seq(acked));
+        assert_eq!(replica.client.acked_inputs(), acked);
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{ANNOUNCE_MILLIS, INPUT_BYTES, RemoteClient, Replica, StepResources};
-use crate::ids::{Instant, NodeId, Seq};
+use crate::ids::{Incarnation, Instant, NodeId, Seq, Term};
 use crate::limits::Limits;
 use crate::machine::{Machine, ShardClient};
 use crate::peer_message::{ClientMessage, Mail, PeerMessage};
@@ -48,7 +48,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             && let Some(source) = M::Client::source_of(input)
         {
             self.paced
-                .input_delayed(source, Seq(client.sent_inputs + count as u64 + 1));
+                .input_delayed(source, client.sent_inputs + count as u64 + 1);
         }
     }
 
@@ -180,6 +180,35 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         self.client.sessions.logged(logged);
     }
 
+    /// Handles the acknowledgement of this node's inputs, or of this leader's effects.
+    pub(super) fn handle_ack(
+        &mut self,
+        from: NodeId,
+        (term, incarnation): (Term, Incarnation),
+        (received, acked_below, resend): (Seq, Seq, bool),
+        now: Instant,
+    ) {
+        if self.client.claimed == Some((term, from)) && incarnation == self.client.incarnation {
+            self.client.sender.acked(received, now);
+            self.paced.inputs_acked(self.client.acked_inputs());
+            self.client.sessions.logged(acked_below);
+            if received > Seq(0) && self.client.lease.confirm(now) {
+                self.client.receiver.request_resend();
+            }
+            if resend {
+                self.client.resend_requested(received, acked_below, now);
+            }
+        } else if self.serving_term == Some(term)
+            && let Some(remote) = self.remote_clients.nodes.get_mut(&from)
+            && remote.incarnation == incarnation
+        {
+            remote.sender.acked(received, now);
+            if resend {
+                remote.sender.gap_reported(now);
+            }
+        }
+    }
+
     /// The time at which a delayed acknowledgement must be sent.
     pub(in crate::replica) fn ack_deadline(&self) -> Option<Instant> {
         let client = &self.client;
@@ -277,7 +306,6 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::ids::{Incarnation, Term};
     use crate::peer_message::{HeartbeatRound, open};
     use crate::replica::clients::CLAIM_AGAIN;
     use crate::rows::Rows;
