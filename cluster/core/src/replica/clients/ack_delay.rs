@@ -1,11 +1,11 @@
-//! Combines the acknowledgements of a busy channel between a node and a leader.
+//! Combines the acknowledgements of a channel between a node and a leader.
 //!
 //! A consumer with prefetch 1 causes one input and one effect per message. Acknowledging each of
 //! them would double the writes and wake-ups of both nodes.
 //!
 //! Invariants:
-//! - An acknowledgement waits only if another one was sent in the same period, and at most until
-//!   that period ends.
+//! - A busy channel acknowledges once per period.
+//! - A quiet channel's acknowledgement leaves with the node's next control message or heartbeat.
 //! - An acknowledgement does not wait once it would free an eighth of the sender's window.
 
 use crate::ids::Instant;
@@ -22,7 +22,7 @@ const WINDOW_PARTS: usize = 8;
 pub(super) struct AckDelay {
     /// The end of the period in which the last acknowledgement was sent.
     until: Instant,
-    /// The items that have arrived since the last acknowledgement.
+    /// The items that have arrived since the last acknowledgement that left immediately.
     unacked: Window,
 }
 
@@ -35,8 +35,11 @@ impl AckDelay {
 
     /// Whether an acknowledgement can wait until the [`Self::deadline`].
     pub(super) fn can_wait(&self, window: Window, now: Instant) -> bool {
-        now < self.until
-            && self.unacked.bytes < window.bytes / WINDOW_PARTS
+        now < self.until && self.frees_little(window)
+    }
+
+    fn frees_little(&self, window: Window) -> bool {
+        self.unacked.bytes < window.bytes / WINDOW_PARTS
             && self.unacked.count < window.count / WINDOW_PARTS
     }
 
@@ -44,10 +47,15 @@ impl AckDelay {
         self.until
     }
 
-    /// Records that an acknowledgement was sent.
-    pub(super) fn sent(&mut self, now: Instant) {
+    /// Records an acknowledgement, and returns whether it must leave immediately.
+    pub(super) fn send(&mut self, is_urgent: bool, window: Window, now: Instant) -> bool {
+        let is_busy = now.0 < self.until.0 + PERIOD_MICROS;
+        let is_immediate = is_urgent || is_busy || !self.frees_little(window);
         self.until = Instant(now.0 - now.0 % PERIOD_MICROS + PERIOD_MICROS);
-        self.unacked = Window::default();
+        if is_immediate {
+            self.unacked = Window::default();
+        }
+        is_immediate
     }
 }
 
@@ -65,7 +73,7 @@ mod tests {
         let mut delay = AckDelay::default();
         delay.received(1, 1);
         assert!(!delay.can_wait(WINDOW, Instant(13_000)));
-        delay.sent(Instant(13_000));
+        delay.send(true, WINDOW, Instant(13_000));
         delay.received(1, 1);
         assert!(delay.can_wait(WINDOW, Instant(19_999)));
         assert_eq!(delay.deadline(), Instant(20_000));
@@ -73,10 +81,20 @@ mod tests {
     }
 
     #[test]
+    fn quiet_channel_needs_its_own_write_only_for_an_eighth_of_the_window() {
+        let mut delay = AckDelay::default();
+        let is_immediate = [100, 200, 300, 400, 410].map(|millis| {
+            delay.received(1, 4);
+            delay.send(false, WINDOW, Instant(millis * 1000))
+        });
+        assert_eq!(is_immediate, [false, false, true, false, true]);
+    }
+
+    #[test]
     fn eighth_of_the_window_is_acknowledged_immediately() {
         let (mut delay, now) = (AckDelay::default(), Instant(0));
         for (bytes, count) in [(1, 0), (0, 1)] {
-            delay.sent(now);
+            delay.send(true, WINDOW, now);
             delay.received(999, 9);
             assert!(delay.can_wait(WINDOW, now));
             delay.received(bytes, count);

@@ -136,18 +136,25 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         let Some((term, leader)) = self.client.claimed else {
             return;
         };
-        let client = &mut self.client;
-        if !client.receiver.is_ack_urgent() && client.ack_delay.can_wait(window, now) {
+        let (shard, client) = (self.shard(), &mut self.client);
+        let is_urgent = client.receiver.is_ack_urgent();
+        if !is_urgent && client.ack_delay.can_wait(window, now) {
             return;
         }
         if let Some((received, resend)) = client.receiver.take_ack() {
-            client.ack_delay.sent(now);
-            let message = ClientMessage::Ack {
-                received,
-                acked_below: Seq(0),
-                resend,
+            let message = PeerMessage::Client {
+                term,
+                incarnation: client.incarnation,
+                message: ClientMessage::Ack {
+                    received,
+                    acked_below: Seq(0),
+                    resend,
+                },
             };
-            self.send_client_message(leader, term, self.client.incarnation, message, mail);
+            match client.ack_delay.send(is_urgent, window, now) {
+                true => mail.send(leader, shard, &message),
+                false => mail.send_with_heartbeat(leader, shard, &message),
+            }
         }
     }
 
@@ -157,12 +164,10 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             return;
         };
         for (node, remote) in &mut self.remote_clients.nodes {
-            if !remote.has_ack()
-                || (!remote.receiver.is_ack_urgent() && remote.ack_delay.can_wait(window, now))
-            {
+            let is_urgent = remote.receiver.is_ack_urgent();
+            if !remote.has_ack() || (!is_urgent && remote.ack_delay.can_wait(window, now)) {
                 continue;
             }
-            remote.ack_delay.sent(now);
             remote.work.told = remote.work.acked_below;
             let resend = remote.receiver.take_ack().is_some_and(|(_, resend)| resend);
             let message = PeerMessage::Client {
@@ -174,7 +179,10 @@ impl<M: Machine, T: Copy> Replica<M, T> {
                     resend,
                 },
             };
-            mail.send(*node, shard, &message);
+            match remote.ack_delay.send(is_urgent, window, now) {
+                true => mail.send(*node, shard, &message),
+                false => mail.send_with_heartbeat(*node, shard, &message),
+            }
         }
         let logged = self.remote_clients.here.acked_below;
         self.client.sessions.logged(logged);
