@@ -169,7 +169,7 @@ impl Planner<'_> {
             }
         }
         import.bindings(&left_out, unit);
-        import.keep_narrow_layout(&chooser, unit);
+        import.keep_layout(&chooser, unit);
         for changes in std::mem::take(&mut unit.new_sessions).into_values() {
             unit.puts.add_together(changes);
         }
@@ -360,30 +360,34 @@ impl VhostImport<'_> {
         true
     }
 
-    /// Makes new sessions of the narrow layout conflict with a concurrent creation of wide stores,
-    /// in either order. An upgrade can end between the plan and its commit.
-    fn keep_narrow_layout(&self, chooser: &ShardChooser, unit: &mut UnitPlan) {
+    /// Makes new sessions conflict with a concurrent creation of the other layout's stores, in
+    /// either order. Nodes can choose differently during an upgrade, or if their limits differ.
+    fn keep_layout(&self, chooser: &ShardChooser, unit: &mut UnitPlan) {
         let has_stores = self.present.and_then(Vhost::mqtt_layout).is_some();
-        let is_narrow = self.mqtt_layout == Some(StoreLayout::Narrow);
-        if has_stores || !is_narrow || unit.new_sessions.is_empty() {
+        let needs_stores = !has_stores && !unit.new_sessions.is_empty();
+        let Some(layout) = self.mqtt_layout.filter(|_| needs_stores) else {
             return;
-        }
+        };
         let vhost = self.name;
         if self.cluster_version >= MQTT_SINCE {
-            let stores = StoreLayout::Narrow.stores().map(|store| {
+            let stores = layout.stores().map(|store| {
                 changes::create_own_queue(vhost, &store.queue(), chooser.of_store(vhost, store))
             });
             unit.puts.add_together(stores.collect());
         }
         // Later transactions are already in flight when an earlier one conflicts.
         let name = &StoreName::Sessions(StoreLayout::Narrow as u8).queue();
-        let no_wide_store = Precondition::Absent(QueueKey { vhost, name }.encode());
+        let wide_store = QueueKey { vhost, name }.encode();
+        let has_layout = match layout {
+            StoreLayout::Narrow => Precondition::Absent(wide_store),
+            StoreLayout::Wide => Precondition::Present(wide_store),
+        };
         for first in unit
             .new_sessions
             .values_mut()
             .filter_map(|it| it.first_mut())
         {
-            first.preconditions.push(no_wide_store.clone());
+            first.preconditions.push(has_layout.clone());
         }
     }
 

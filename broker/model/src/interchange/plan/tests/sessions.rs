@@ -4,7 +4,7 @@ use warren_cluster_core::ids::ShardId;
 
 use super::*;
 use crate::definitions::changes::create_own_queue;
-use crate::definitions::mqtt::{MQTT_SINCE, StoreLayout};
+use crate::definitions::mqtt::{MQTT_SINCE, StoreLayout, WIDE_LAYOUT_SINCE};
 use crate::interchange::{SessionExpiries, export_with_sessions};
 
 const SESSION: &str = "mqtt-subscription-aqos1";
@@ -197,17 +197,48 @@ fn interrupted_import_leaves_no_large_session_with_only_one_of_its_queues() {
     assert_eq!(world.topology.queues().count(), 2 * clients.len());
 }
 
-#[test]
-fn sessions_planned_before_an_upgrade_conflict_with_wide_stores_in_either_order() {
+fn create_stores(layout: StoreLayout) -> Transaction {
     let mut stores = Transaction::default();
-    for store in StoreLayout::Wide.stores() {
+    for store in layout.stores() {
         let one = create_own_queue("/", &store.queue(), ShardId(1));
         stores.preconditions.extend(one.preconditions);
         stores.writes.extend(one.writes);
     }
-    for order in [[0, 1], [1, 0]] {
+    stores
+}
+
+#[test]
+fn no_transaction_of_an_import_for_wide_stores_commits_after_narrow_stores() {
+    let clients = Vec::from_iter((0..1500).map(|it| format!("{it:0>200}")));
+    for has_narrow_stores in [false, true] {
         let mut world = World::with(r#"{"vhosts":[{"name":"/"}]}"#);
-        world.topology.set_cluster_version(MQTT_SINCE);
+        world.topology.set_cluster_version(WIDE_LAYOUT_SINCE);
+        let plan = world.plan(&sessions(&clients, &["a", "b", "c"]), &OPTIONS);
+        assert!(plan.transactions.len() > 1);
+        if has_narrow_stores {
+            world.commit(RowStore::Replicated, &create_stores(StoreLayout::Narrow));
+        }
+        for planned in &plan.transactions {
+            let result = world.commit(planned.store, &planned.transaction);
+            assert_eq!(
+                matches!(result, Committed::Conflict { .. }),
+                has_narrow_stores
+            );
+        }
+    }
+}
+
+#[test]
+fn imported_sessions_conflict_with_stores_of_the_other_layout_in_either_order() {
+    for (version, other, order) in [
+        (MQTT_SINCE, StoreLayout::Wide, [0, 1]),
+        (MQTT_SINCE, StoreLayout::Wide, [1, 0]),
+        (WIDE_LAYOUT_SINCE, StoreLayout::Narrow, [0, 1]),
+        (WIDE_LAYOUT_SINCE, StoreLayout::Narrow, [1, 0]),
+    ] {
+        let stores = create_stores(other);
+        let mut world = World::with(r#"{"vhosts":[{"name":"/"}]}"#);
+        world.topology.set_cluster_version(version);
         let plan = world.plan(&file(SESSION, "{}"), &OPTIONS);
         assert_eq!(plan.transactions.len(), 1);
         let both = [&plan.transactions[0].transaction, &stores];
