@@ -11,7 +11,7 @@ use warren_broker_model::definitions::{
 use warren_broker_model::ids::SessionId;
 use warren_broker_model::topology::Topology;
 use warren_cluster_core::ids::{NodeId, ShardId};
-use warren_cluster_core::rows::{Change, Version};
+use warren_cluster_core::rows::{Change, RowTable, Version};
 use warren_protocol::{FieldTable, FieldValue};
 
 const USERS: i64 = 4000;
@@ -20,6 +20,7 @@ const GROUP: usize = 8;
 
 thread_local! {
     static BYTES: Cell<i64> = const { Cell::new(0) };
+    static PEAK_BYTES: Cell<i64> = const { Cell::new(0) };
     static ALLOCATIONS: Cell<i64> = const { Cell::new(0) };
 }
 
@@ -37,6 +38,7 @@ fn block_bytes(layout: Layout) -> i64 {
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         BYTES.set(BYTES.get() + block_bytes(layout));
+        PEAK_BYTES.set(PEAK_BYTES.get().max(BYTES.get()));
         ALLOCATIONS.set(ALLOCATIONS.get() + 1);
         // SAFETY: the caller upholds the contract of `GlobalAlloc`.
         unsafe { System.alloc(layout) }
@@ -200,6 +202,24 @@ fn long_keys_take_proportional_memory() {
 #[test]
 fn unique_arguments_take_proportional_memory() {
     check(Kind::UniqueArguments, 620, 25);
+}
+
+#[test]
+fn start_needs_little_more_memory_than_its_result() {
+    for (kind, bytes_max) in [(Kind::Durable, 150), (Kind::Exclusive, 175)] {
+        let mut rows = RowTable::default();
+        (0..USERS)
+            .flat_map(|it| user(kind, it))
+            .for_each(|it| rows.apply(&it));
+        let mut topology = without_users();
+        PEAK_BYTES.set(BYTES.get());
+        assert_eq!(topology.restore(&[], &rows), Ok(()));
+        let bytes = (PEAK_BYTES.get() - BYTES.get()) / USERS;
+        println!("{kind:?}: {bytes} temporary bytes per user at a start");
+        assert!(bytes <= bytes_max);
+        let vhost = topology.vhost("/").expect("the vhost exists");
+        assert_eq!(vhost.bindings().count(), 2 * USERS as usize);
+    }
 }
 
 #[test]

@@ -21,7 +21,7 @@ use crate::log::disk::{Completion, FileName};
 pub use crate::machine::Copies;
 use crate::machine::{CheckPage, Malformed};
 use crate::peer_message::{Envelope, TrafficClass};
-use crate::rows::{Change, Committed, Transaction, Version, WaitFor, Write};
+use crate::rows::{Change, Committed, RowTable, Transaction, Version, WaitFor, Write};
 pub use queues::Inbox;
 pub(crate) use queues::StepBudget;
 
@@ -186,8 +186,10 @@ pub enum Progress {
 #[derive(Debug)]
 pub struct Outputs<E, T> {
     /// The changed rows, per shard and in version order. After a start, the first entry contains
-    /// all existing rows.
+    /// all existing rows, except those of [`crate::machine::Machine::STREAMED_KINDS`].
     pub changes: Vec<(ShardId, Vec<Change>)>,
+    /// A snapshot of all definitions, which accompanies that first entry.
+    pub initial_rows: Option<RowTable>,
     /// The version of the definitions, if `changes` completes their state after a start or an
     /// install. The rows cannot show that version if the last change was a delete.
     pub restored: Option<Version>,
@@ -238,6 +240,7 @@ impl<E, T> Default for Outputs<E, T> {
     fn default() -> Self {
         Self {
             changes: Vec::new(),
+            initial_rows: None,
             restored: None,
             staged: Vec::new(),
             discards_staged: false,
@@ -289,6 +292,7 @@ impl<E, T> Outputs<E, T> {
     /// Empties all outputs, but keeps their allocations.
     pub fn clear(&mut self) {
         self.changes.clear();
+        self.initial_rows = None;
         self.restored = None;
         self.staged.clear();
         self.discards_staged = false;

@@ -389,7 +389,9 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     /// Gives the driver all definitions, on which later changes build.
     fn emit_initial_rows(&self, outputs: &mut Outputs<M::Effect, T>) {
         let rows = self.rows[DEFINITIONS].machine();
-        outputs.changes.push((ShardId::DEFINITIONS, rows.all()));
+        let table = outputs.initial_rows.insert(rows.snapshot());
+        let changes = table.changes_except(M::STREAMED_KINDS);
+        outputs.changes.push((ShardId::DEFINITIONS, changes));
         outputs.restored = Some(rows.version());
     }
 

@@ -313,6 +313,9 @@ pub trait Machine {
     /// Whether a new leader must wait until its node has compared the shard with the rows
     /// ([`crate::inbox::Input::Reconciled`]).
     const RECONCILES: bool;
+    /// The kinds of definitions that are too numerous to unpack at once. After a start, the driver
+    /// reads them from [`crate::inbox::Outputs::initial_rows`].
+    const STREAMED_KINDS: &'static [u8] = &[];
 
     /// An empty machine with the same configuration.
     fn blank(&self) -> Self

@@ -22,6 +22,7 @@ use crate::ids::{Incarnation, NodeId, Time};
 
 pub use gap::{MISSED_COPIES_KIND, RowGap};
 pub use machine::Rows;
+pub use table::RowTable;
 
 /// The number of a write. The first write has version 1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use warren_cluster_core::ids::{Incarnation, ShardId};
 use warren_cluster_core::inbox::Input;
-use warren_cluster_core::rows::{Change, Version, WaitFor};
+use warren_cluster_core::rows::{Change, RowTable, Version, WaitFor};
 
 use super::{Driver, LaneInput, NodeTask, Notice, dead_letters, row_gaps};
 use crate::definitions::mqtt::client_hash;
@@ -17,16 +17,21 @@ use crate::endpoint::event::{Deletion, Event};
 use crate::event_exchange;
 use crate::ids::SessionId;
 use crate::operations::{incarnations, limits, orphans};
-use crate::topology::{ApplyError, Topology};
+use crate::topology::{ApplyError, STREAMED_KINDS, Topology};
 
 /// The close reason for connections with exclusive queues when this node is fenced.
 const FENCED_TEXT: &str = "broker forced connection closure with reason 'node was fenced'";
 
+/// The number of queue rows that a start unpacks at a time to check their owners.
+const UNPACKED_ROWS_MAX: usize = 1024;
+
 /// Installs the next topology. `follow_ups` gets the inputs that the shards must handle before a
-/// session refers to the changed queues.
+/// session refers to the changed queues. After a start, `initial_rows` has the queues and bindings
+/// that the first replicated changes omit.
 pub(super) fn apply<D: Driver>(
     driver: &mut D,
     changes: &[(ShardId, Vec<Change>)],
+    initial_rows: Option<&RowTable>,
     restored: Option<Version>,
     follow_ups: &mut VecDeque<LaneInput>,
 ) {
@@ -36,6 +41,7 @@ pub(super) fn apply<D: Driver>(
     // permissions. Each new leader is sent all its queues anyway.
     let is_first = next.serial() == 0;
     next.set_home(driver.home().node);
+    let mut unloaded = initial_rows;
     for (store, changes) in stores(changes) {
         if store == RowStore::Replicated {
             is_fenced |= end_incarnations(driver, &next, changes, follow_ups);
@@ -44,8 +50,10 @@ pub(super) fn apply<D: Driver>(
             next.set_cluster_version(version);
         }
         let before = (!is_first && event_exchange::has_bindings(&next)).then(|| next.clone());
-        if let Err(first) = next.apply(store, changes) {
-            report_unreadable(driver, &first, changes);
+        if let Some(rows) = unloaded.take_if(|_| store == RowStore::Replicated) {
+            restore(driver, &mut next, changes, rows);
+        } else if let Err(first) = next.apply(store, changes) {
+            report_unreadable(driver, &first, changes.iter().filter_map(ApplyError::of));
         }
         if let Some(before) = before {
             announce(driver, &before, &next, (store, changes), follow_ups);
@@ -60,6 +68,25 @@ pub(super) fn apply<D: Driver>(
         next.reach(version);
     }
     publish(driver, next, changes, (is_first, is_fenced), follow_ups);
+    if let Some(rows) = initial_rows {
+        let is_ended = driver.topology().has_ended(driver.home());
+        let mut queues = rows.changes_from(kind::QUEUE, &[]).peekable();
+        while queues.peek().is_some() {
+            let chunk = Vec::from_iter(queues.by_ref().take(UNPACKED_ROWS_MAX));
+            clean_up_ownerless(driver, RowStore::Replicated, &chunk, is_ended);
+        }
+    }
+}
+
+/// Adds the definitions with which the node has started, and reports the unreadable ones.
+fn restore(driver: &mut impl Driver, next: &mut Topology, others: &[Change], rows: &RowTable) {
+    if let Err(first) = next.restore(others, rows) {
+        let streamed = STREAMED_KINDS
+            .into_iter()
+            .flat_map(|it| rows.changes_from(it, &[]));
+        let all = others.iter().cloned().chain(streamed);
+        report_unreadable(driver, &first, all.filter_map(|it| ApplyError::of(&it)));
+    }
 }
 
 /// Installs a topology that was built in chunks from a checkpoint of shard 0. `notable` are those
@@ -125,9 +152,12 @@ fn publish(
     }
 }
 
-pub(super) fn report_unreadable(driver: &mut impl Driver, first: &ApplyError, changes: &[Change]) {
+pub(super) fn report_unreadable(
+    driver: &mut impl Driver,
+    first: &ApplyError,
+    errors: impl Iterator<Item = ApplyError>,
+) {
     driver.notice(Notice::UnreadableRow(first.to_string()));
-    let errors = changes.iter().filter_map(ApplyError::of);
     for error in errors.filter(|it| it != first) {
         driver.notice(Notice::UnreadableRow(error.to_string()));
     }

@@ -22,7 +22,7 @@ use crate::definitions::{QueueRow, RowStore, kind};
 use crate::dispatch::reconcile::reconcile;
 use crate::operations::incarnations;
 use crate::shard::input;
-use crate::topology::Topology;
+use crate::topology::{ApplyError, Topology};
 
 /// A topology that has only a part of a checkpoint's rows.
 pub struct StagedTopology {
@@ -40,7 +40,7 @@ impl StagedTopology {
             self.topology.set_cluster_version(version);
         }
         if let Err(first) = self.topology.apply(RowStore::Replicated, &chunk) {
-            changes::report_unreadable(driver, &first, &chunk);
+            changes::report_unreadable(driver, &first, chunk.iter().filter_map(ApplyError::of));
         }
         let published = driver.topology();
         self.drops.extend(incarnations::dropped(&published, &chunk));
@@ -96,7 +96,7 @@ pub(super) fn apply_rows<D: Driver>(
             complete.add(driver, chunk);
         }
         if !outputs.changes.is_empty() {
-            changes::apply(driver, &outputs.changes, None, follow_ups);
+            changes::apply(driver, &outputs.changes, None, None, follow_ups);
         }
         complete.topology.reach(version);
         let notable = [(ShardId::DEFINITIONS, complete.notable)];
@@ -108,7 +108,14 @@ pub(super) fn apply_rows<D: Driver>(
         return;
     }
     if !outputs.changes.is_empty() {
-        changes::apply(driver, &outputs.changes, restored, follow_ups);
+        let initial_rows = outputs.initial_rows.take();
+        changes::apply(
+            driver,
+            &outputs.changes,
+            initial_rows.as_ref(),
+            restored,
+            follow_ups,
+        );
     }
     if !outputs.staged.is_empty() {
         let staged = staged.get_or_insert_with(|| StagedTopology {

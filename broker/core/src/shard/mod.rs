@@ -84,6 +84,7 @@ use warren_cluster_core::machine::{
 use crate::definitions::{Overflow, QueueOptions};
 use crate::ids::QueueId;
 use crate::shard::client::QueueClient;
+use crate::topology::STREAMED_KINDS;
 
 use checkpoint::CheckpointState;
 use dead_letter::BatchNumbers;
@@ -214,6 +215,7 @@ impl Machine for Shard {
     type Effect = Effect;
     type Client = QueueClient;
     const RECONCILES: bool = true;
+    const STREAMED_KINDS: &'static [u8] = &STREAMED_KINDS;
 
     fn blank(&self) -> Self {
         Self {

@@ -144,6 +144,36 @@ impl<const PAGE_BYTES: usize> PackedMap<PAGE_BYTES> {
         Self::from_writer(writer)
     }
 
+    /// Like [`Self::counting`] for items in the order of their keys, which need no copy.
+    pub(crate) fn counting_sorted<T>(
+        items: impl Iterator<Item = T>,
+        encode: impl Fn(T, &mut Buffer),
+    ) -> Self {
+        let mut writer = Self::writer();
+        let mut flush = |record: &mut Buffer, count: u64| {
+            if count > 0 {
+                codec::put_count(record, count);
+                writer.push(record);
+                record.clear();
+            }
+        };
+        let mut key = Buffer::new();
+        let mut previous = Buffer::new();
+        let mut count = 0;
+        for item in items {
+            key.clear();
+            encode(item, &mut key);
+            if key != previous {
+                flush(&mut previous, count);
+                previous.extend_from_slice(&key);
+                count = 0;
+            }
+            count += 1;
+        }
+        flush(&mut previous, count);
+        Self::from_writer(writer)
+    }
+
     pub(crate) fn increment(&mut self, key: &[u8]) {
         self.update(key, |old, new| {
             codec::put_count(new, old.map_or(0, codec::count) + 1);

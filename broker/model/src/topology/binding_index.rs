@@ -30,8 +30,12 @@ pub(super) struct Scan<'a> {
     record: Buffer,
 }
 
-/// Builds an index from bindings in the order of their row keys.
-pub(super) struct IndexWriter(PageWriter);
+/// Builds an index from one store's bindings in the order of their row keys.
+pub(super) struct IndexWriter {
+    pages: PageWriter,
+    /// The [owner](node_of) of all appended bindings.
+    node: Option<NodeId>,
+}
 
 fn put_destination(out: &mut Buffer, kind: DestinationKind, name: &[u8]) {
     out.push(u8::from(kind == DestinationKind::Exchange));
@@ -225,27 +229,32 @@ impl Scan<'_> {
 
 impl IndexWriter {
     pub(super) fn new() -> Self {
-        Self(ByDestination::writer())
+        Self {
+            pages: ByDestination::writer(),
+            node: None,
+        }
     }
 
     /// Appends a binding, or returns false if it is out of order. That happens because the index
-    /// compares arguments by their length first, and row keys do not.
+    /// compares arguments by their length first, and row keys do not. A binding of a second node is
+    /// refused too, because it could be out of order among the bindings of its source.
     pub(super) fn push(&mut self, binding: BindingRef<'_>) -> bool {
         let mut record = Buffer::new();
         put_key(&mut record, &binding.fields);
-        let is_next = self.0.accepts(&record);
+        let node = node_of(binding.version);
+        let is_next = self.pages.accepts(&record) && *self.node.get_or_insert(node) == node;
         if is_next {
             put_value(&mut record, binding);
-            self.0.push(&record);
+            self.pages.push(&record);
         }
         is_next
     }
 
-    /// `pushed` are the appended bindings again. They are sorted fastest if grouped by source.
+    /// `pushed` are the appended bindings again, stably sorted by their source's length and name.
     pub(super) fn finish<'a>(self, pushed: impl Iterator<Item = BindingRef<'a>>) -> BindingIndex {
         BindingIndex {
-            by_destination: PackedMap::from_writer(self.0),
-            by_source: PackedMap::counting(pushed, put_source_key),
+            by_destination: PackedMap::from_writer(self.pages),
+            by_source: PackedMap::counting_sorted(pushed, put_source_key),
         }
     }
 }

@@ -53,14 +53,7 @@ impl Topology {
         self.serial += 1;
         let mut result = Ok(());
         let mut apply = |topology: &mut Self, change: &Change| {
-            let step = Step {
-                store,
-                serial: topology.serial,
-                seed: topology.seed,
-                change,
-            };
-            let applied = topology.apply_row(&step);
-            let tracked = topology.indexes.unreadable.track(store, change, applied);
+            let tracked = topology.apply_change(store, change);
             if result.is_ok() {
                 result = tracked;
             }
@@ -69,7 +62,9 @@ impl Topology {
         let runs =
             changes.chunk_by(|a, b| is_deletion(a) && is_deletion(b) || load::is_same_run(a, b));
         for run in runs {
-            if let Some(skipped) = self.load(store, run, &mut loaded) {
+            if let [first @ Change { value: Some(_), .. }, _, ..] = run
+                && let Some(skipped) = self.load(store, &first.row, run.iter(), &mut loaded)
+            {
                 skipped.into_iter().for_each(|it| apply(self, it));
                 continue;
             }
@@ -97,6 +92,22 @@ impl Topology {
     /// have left no row.
     pub fn reach(&mut self, version: Version) {
         self.replicated = version.max(self.replicated);
+    }
+
+    /// Applies one change, and records whether its row is unreadable.
+    pub(super) fn apply_change(
+        &mut self,
+        store: RowStore,
+        change: &Change,
+    ) -> Result<(), ApplyError> {
+        let step = Step {
+            store,
+            serial: self.serial,
+            seed: self.seed,
+            change,
+        };
+        let applied = self.apply_row(&step);
+        self.indexes.unreadable.track(store, change, applied)
     }
 
     fn apply_row(&mut self, step: &Step<'_>) -> Result<(), RowError> {

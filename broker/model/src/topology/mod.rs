@@ -74,6 +74,7 @@ pub use connection_counts::Open;
 use connection_counts::Usage;
 pub use effective_options::{PublishRules, explain};
 pub use link_parameters::{LinkParameter, LinkParameters};
+pub use load::STREAMED_KINDS;
 pub use password_cache::PasswordCache;
 pub use policies::{Policies, Policy};
 pub use queue::{Queue, QueueFields};

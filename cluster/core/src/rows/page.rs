@@ -132,10 +132,14 @@ impl Page {
             let (start, end) = (rows[0].full_key(), rows[rows.len() - 1].full_key());
             let prefix_len = start.iter().zip(&end).take_while(|(a, b)| a == b).count();
             let mut encoded = Encoded::new();
-            let fits = rows.iter().all(|row| {
-                row.encode(prefix_len, &mut encoded);
-                encoded.len() <= PAGE_BYTES
-            });
+            // A checkpoint's chunk is halved many times. This bound saves most trial encodings.
+            let sizes = rows.iter().map(|it| 1 + it.size() - prefix_len);
+            let may_fit = rows.len() == 1 || sizes.sum::<usize>() <= PAGE_BYTES;
+            let fits = may_fit
+                && rows.iter().all(|row| {
+                    row.encode(prefix_len, &mut encoded);
+                    encoded.len() <= PAGE_BYTES
+                });
             if fits || rows.len() == 1 {
                 emit(Self {
                     start,
@@ -153,6 +157,29 @@ impl Page {
     pub(super) fn rows(&self) -> impl Iterator<Item = StoredRow<'_>> {
         let mut rest = self.rows.as_slice();
         std::iter::from_fn(move || self.take_row(&mut rest))
+    }
+
+    /// The kind of all rows of the page.
+    pub(super) fn kind(&self) -> u8 {
+        self.start[0]
+    }
+
+    /// The changes share a buffer, because millions of small copies would fragment the heap.
+    pub(super) fn changes(&self) -> impl Iterator<Item = Change> {
+        let mut unpacked = Vec::<u8>::with_capacity(self.rows().map(|it| it.size()).sum());
+        for row in self.rows() {
+            row.put_key(&mut unpacked);
+            unpacked.extend_from_slice(row.value);
+        }
+        let mut buffer = Bytes::from(unpacked);
+        self.rows().map(move |row| Change {
+            row: RowKey {
+                kind: row.kind(),
+                key: buffer.split_to(row.key_len()),
+            },
+            value: Some(buffer.split_to(row.value.len())),
+            version: row.version,
+        })
     }
 
     pub(super) fn get(&self, key: &[u8]) -> Option<StoredRow<'_>> {

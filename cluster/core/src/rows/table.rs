@@ -1,15 +1,13 @@
 //! Stores rows in key order, packed into pages, so that a row needs no allocation of its own.
 //! Clones share each page until one of them writes to it.
 
-use bytes::Bytes;
-
 use super::page::{FullKey, Page, StoredRow, full_key};
 use super::{Change, Row, RowKey, Version};
 use crate::packed_set::{Entry, PackedSet};
 
 /// A sorted table of rows. None of its pages is empty.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct RowTable {
+pub struct RowTable {
     pages: PackedSet<Page>,
     len: usize,
     bytes: usize,
@@ -44,30 +42,29 @@ impl RowTable {
         self.iter_from(first)
     }
 
-    /// The changes of a page share a buffer, because millions of small copies would fragment the
-    /// heap.
     pub(crate) fn changes(&self) -> Vec<Change> {
-        let (mut changes, mut unpacked) = (Vec::with_capacity(self.len), Vec::new());
-        for page in self.pages.iter() {
-            unpacked.clear();
-            for row in page.rows() {
-                row.put_key(&mut unpacked);
-                unpacked.extend_from_slice(row.value);
-            }
-            let mut buffer = Bytes::copy_from_slice(&unpacked);
-            changes.extend(page.rows().map(|row| Change {
-                row: RowKey {
-                    kind: row.kind(),
-                    key: buffer.split_to(row.key_len()),
-                },
-                value: Some(buffer.split_to(row.value.len())),
-                version: row.version,
-            }));
-        }
-        changes
+        self.changes_except(&[])
     }
 
-    pub(crate) fn apply(&mut self, change: &Change) {
+    /// The rows of all other kinds, in key order.
+    pub(crate) fn changes_except(&self, kinds: &[u8]) -> Vec<Change> {
+        let pages = self.pages.iter().filter(|it| !kinds.contains(&it.kind()));
+        pages.flat_map(Page::changes).collect()
+    }
+
+    /// The rows of this kind whose keys are at least `key`. Only one page is unpacked at a time.
+    pub fn changes_from(&self, kind: u8, key: &[u8]) -> impl Iterator<Item = Change> {
+        let mut first = FullKey::from_slice(&[kind]);
+        first.extend_from_slice(key);
+        let start = self.pages.floor(&first).map(Page::key).unwrap_or_default();
+        let changes = self.pages.iter_from(&start).flat_map(Page::changes);
+        changes
+            .skip_while(move |it| full_key(&it.row) < first)
+            .take_while(move |it| it.row.kind == kind)
+    }
+
+    /// Writes or deletes the row of a change.
+    pub fn apply(&mut self, change: &Change) {
         self.set(&change.row, change.value.as_deref(), change.version);
     }
 
@@ -121,6 +118,8 @@ impl RowTable {
 mod tests {
     use std::collections::BTreeMap;
 
+    use bytes::Bytes;
+
     use super::*;
     use crate::rows::page::PAGE_BYTES;
 
@@ -167,6 +166,12 @@ mod tests {
             assert_eq!(table.len(), model.len());
             if step % 250 == 0 {
                 assert!(table.changes().iter().eq(model.values()));
+                let others = model.values().filter(|it| it.row.kind != 1);
+                assert!(table.changes_except(&[1]).iter().eq(others));
+                let rest = model
+                    .values()
+                    .filter(|it| it.row.kind == row.kind && it.row >= row);
+                assert!(table.changes_from(row.kind, &row.key).eq(rest.cloned()));
                 let after = table.after(Some(&row)).map(|it| it.row_key());
                 assert!(after.eq(model.keys().filter(|it| **it > row).cloned()));
                 let is_small = |page: &Page| page.bytes() <= PAGE_BYTES || page.rows().count() == 1;

@@ -1,7 +1,7 @@
 //! Tests that a staged topology has no effect until it is complete.
 
 use warren_cluster_core::ids::Incarnation;
-use warren_cluster_core::rows::Version;
+use warren_cluster_core::rows::{RowTable, Version};
 
 use super::*;
 use crate::amqp091::tests::world::{HOME, World};
@@ -164,4 +164,27 @@ fn tombstones_cause_one_follow_up_that_drops_only_own_queues() {
     let own = Vec::from_iter((100..200).step_by(2).map(QueueId));
     assert_eq!(dropped_in_series(&follow_ups), own);
     assert_eq!(world.topology.tombstones().count(), 100);
+}
+
+#[test]
+fn initial_rows_add_their_queues_and_cause_a_cleanup_of_the_ownerless_ones() {
+    let mut world = World::new();
+    let ownerless = QueueRow {
+        owner: Some(Box::new(Owner {
+            session: SessionId(99),
+            node: HOME.node,
+            incarnation: HOME.incarnation,
+        })),
+        ..QueueRow::durable_classic(ShardId(1))
+    };
+    let mut rows = RowTable::default();
+    rows.apply(&durable("a", 100));
+    rows.apply(&queue("ownerless", Some(&ownerless), 101));
+    let outputs = LaneOutputs {
+        initial_rows: Some(rows),
+        ..last_chunk(Vec::new())
+    };
+    step(&mut world, outputs);
+    assert!(has(&world, "a") && has(&world, "ownerless"));
+    assert_eq!(world.cleanups.len(), 1);
 }

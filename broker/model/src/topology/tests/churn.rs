@@ -3,10 +3,13 @@
 
 use std::collections::BTreeSet;
 
+use warren_cluster_core::rows::RowTable;
+
 use super::model::{topic_matches, words};
 use super::*;
 use crate::definitions::kind;
 use crate::splitmix::mix;
+use crate::topology::STREAMED_KINDS;
 
 const VHOSTS: [&str; 2] = ["/", "other"];
 const STORES: [RowStore; 2] = [RowStore::Replicated, RowStore::Local];
@@ -128,16 +131,15 @@ fn record(rows: &mut Rows, store: RowStore, change: &Change) {
 fn restart(rows: &Rows) -> Topology {
     let mut world = World::new();
     world.put_vhost(VHOSTS[1]);
-    for store in STORES {
-        let changes = rows
-            .values()
-            .filter(|it| it.0 == store)
-            .map(|it| it.1.clone());
-        assert_eq!(
-            world.topology.apply(store, &Vec::from_iter(changes)),
-            Ok(())
-        );
-    }
+    let [mut replicated, local] = STORES.map(|store| {
+        let of_store = rows.values().filter(|it| it.0 == store);
+        Vec::from_iter(of_store.map(|it| it.1.clone()))
+    });
+    let mut table = RowTable::default();
+    replicated.iter().for_each(|it| table.apply(it));
+    replicated.retain(|it| !STREAMED_KINDS.contains(&it.row.kind));
+    assert_eq!(world.topology.restore(&replicated, &table), Ok(()));
+    assert_eq!(world.topology.apply(RowStore::Local, &local), Ok(()));
     world.topology
 }
 
