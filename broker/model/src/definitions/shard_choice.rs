@@ -171,7 +171,10 @@ impl ShardChooser {
                 counts.map(|count| count * count).sum()
             };
             let first = rotation(number, shards.len(), SHARD_SHIFT);
-            let candidates = rotated(first, shards.len()).map(|at| &shards[at]);
+            // Until a follower is used, all shards cost nothing, and the first one wins.
+            let compared = if followed.is_empty() { 1 } else { shards.len() };
+            let positions = rotated(first, shards.len()).take(compared);
+            let candidates = positions.map(|at| &shards[at]);
             if let Some((shard, followers)) = candidates.min_by_key(|it| cost(&it.1)) {
                 round[leader] = *shard;
                 followers

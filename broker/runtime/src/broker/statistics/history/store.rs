@@ -55,6 +55,14 @@ pub(super) struct Observation<'a> {
     pub(super) is_counted: bool,
 }
 
+impl<'a> Observation<'a> {
+    /// Groups adjacent increments by their key, so that they share one lookup. A key may repeat.
+    fn increments_by_series(&self) -> impl Iterator<Item = (u64, &[&'a Change])> {
+        let groups = self.increments.chunk_by(|a, b| a.key == b.key);
+        groups.map(|changes| (changes[0].key, changes))
+    }
+}
+
 /// A metric has this value from this period until its next point.
 #[derive(Clone, Copy, PartialEq, Message)]
 struct Point {
@@ -182,9 +190,14 @@ impl History {
         self.coverage.set(REPORTED, period, 1);
         self.coverage.set(COUNTED, period, seen.is_counted.into());
         self.admit(seen);
-        self.record_levels(seen);
-        for change in seen.increments.iter().filter(|it| it.figure < REPORTED.0) {
-            if let Some(track) = self.tracks.get_mut(&change.key) {
+        if !seen.figures.is_empty() {
+            self.record_levels(seen);
+        }
+        for (key, changes) in seen.increments_by_series() {
+            let Some(track) = self.tracks.get_mut(&key) else {
+                continue;
+            };
+            for change in changes.iter().filter(|it| it.figure < REPORTED.0) {
                 let figure = Figure(change.figure);
                 let sum = track.at(figure, period).saturating_add_signed(change.by);
                 track.set(figure, period, sum);
@@ -202,7 +215,7 @@ impl History {
     fn admit(&mut self, seen: &Observation<'_>) {
         let (period, mut new) = (self.last, Vec::new());
         let keys = seen.levels.iter().map(|it| it.key);
-        for key in keys.chain(seen.increments.iter().map(|it| it.key)) {
+        for key in keys.chain(seen.increments_by_series().map(|it| it.0)) {
             match self.tracks.get_mut(&key) {
                 Some(track) => track.last = period,
                 None if new.last() != Some(&key) && new.len() < SERIES_MAX => new.push(key),
