@@ -189,6 +189,11 @@ impl Vhost {
 
     /// Links the bindings that were waiting for a new destination.
     fn link_incoming(&mut self, kind: DestinationKind, name: &[u8], indexes: &mut Indexes) {
+        // Each waiting binding is listed as dangling, so most declarations need no search.
+        if indexes.dangling.is_empty() {
+            debug_assert!(self.bindings.of_destination(kind, name).advance().is_none());
+            return;
+        }
         let index = self.bindings.clone();
         let mut incoming = index.of_destination(kind, name);
         while let Some(binding) = incoming.advance() {

@@ -20,8 +20,6 @@ pub(super) const PAGE_BYTES: usize = 1024;
 /// A page grows by this many bytes at a time, so that most writes allocate nothing.
 const GROWTH_BYTES: usize = 128;
 
-type Encoded = SmallVec<[u8; PAGE_BYTES]>;
-
 #[derive(Clone, Debug)]
 pub(super) struct Page {
     /// The page's lower bound. It is greater than the keys of earlier pages, and at most the key of
@@ -100,10 +98,22 @@ impl<'a> StoredRow<'a> {
         }
     }
 
-    fn encode(&self, prefix_len: usize, out: &mut Encoded) {
-        put_bytes(out, &self.full_key()[prefix_len..]);
+    /// The number of bytes that [`Self::encode`] writes.
+    fn encoded_len(&self, prefix_len: usize) -> usize {
+        let with_length = |len: usize| number_len(len as u64) + len;
+        let key = with_length(1 + self.key_len() - prefix_len);
+        key + number_len(self.version.0) + with_length(self.value.len())
+    }
+
+    /// Writes the row for a page whose prefix may be shorter or longer than the row's own.
+    fn encode(&self, prefix_len: usize, out: &mut impl BufMut) {
+        let skipped = prefix_len.min(self.prefix.len());
+        put_number(out, (1 + self.key_len() - prefix_len) as u64);
+        out.put_slice(&self.prefix[skipped..]);
+        out.put_slice(&self.suffix[prefix_len - skipped..]);
         put_number(out, self.version.0);
-        put_bytes(out, self.value);
+        put_number(out, self.value.len() as u64);
+        out.put_slice(self.value);
     }
 }
 
@@ -131,20 +141,18 @@ impl Page {
         for rows in rows.chunk_by(|a, b| a.kind() == b.kind()) {
             let (start, end) = (rows[0].full_key(), rows[rows.len() - 1].full_key());
             let prefix_len = start.iter().zip(&end).take_while(|(a, b)| a == b).count();
-            let mut encoded = Encoded::new();
-            // A checkpoint's chunk is halved many times. This bound saves most trial encodings.
-            let sizes = rows.iter().map(|it| 1 + it.size() - prefix_len);
-            let may_fit = rows.len() == 1 || sizes.sum::<usize>() <= PAGE_BYTES;
-            let fits = may_fit
-                && rows.iter().all(|row| {
-                    row.encode(prefix_len, &mut encoded);
-                    encoded.len() <= PAGE_BYTES
-                });
-            if fits || rows.len() == 1 {
+            let len: usize = rows.iter().map(|it| it.encoded_len(prefix_len)).sum();
+            if len <= PAGE_BYTES || rows.len() == 1 {
+                let mut encoded = vec![0; len];
+                let mut out = encoded.as_mut_slice();
+                for row in rows {
+                    row.encode(prefix_len, &mut out);
+                }
+                debug_assert!(out.is_empty());
                 emit(Self {
                     start,
                     prefix_len,
-                    rows: Arc::new(encoded.as_slice().into()),
+                    rows: Arc::new(encoded),
                 });
             } else {
                 let (left, right) = rows.split_at(rows.len() / 2);
@@ -194,22 +202,27 @@ impl Page {
         new: Option<StoredRow<'_>>,
     ) -> Result<Option<usize>, NeedsRepacking> {
         let (before, old, after) = self.split_at(key).ok_or(NeedsRepacking)?;
-        let mut encoded = Encoded::new();
-        if let Some(new) = new {
-            new.encode(self.prefix_len, &mut encoded);
-        }
-        let len = before.len() + encoded.len() + after.len();
+        let new_len = new.map_or(0, |it| it.encoded_len(self.prefix_len));
+        let len = before.len() + new_len + after.len();
         if !(1..=PAGE_BYTES).contains(&len) {
             return Err(NeedsRepacking);
         }
-        let replaced = before.len()..self.rows.len() - after.len();
+        let written = before.len()..before.len() + new_len;
+        let moved = self.rows.len() - after.len()..self.rows.len();
         let old_size = old.map(|it| it.size());
         let (rows, capacity) = (
             Arc::make_mut(&mut self.rows),
             len.next_multiple_of(GROWTH_BYTES),
         );
         rows.reserve_exact(capacity.saturating_sub(rows.len()));
-        rows.splice(replaced, encoded.iter().copied());
+        rows.resize(len.max(moved.end), 0);
+        rows.copy_within(moved, written.end);
+        rows.truncate(len);
+        if let Some(new) = new {
+            let mut out = &mut rows[written];
+            new.encode(self.prefix_len, &mut out);
+            debug_assert!(out.is_empty());
+        }
         rows.shrink_to(capacity + GROWTH_BYTES);
         Ok(old_size)
     }
@@ -250,17 +263,17 @@ impl Page {
 /// The error of [`Page::set`] if the change does not fit into the page.
 pub(super) struct NeedsRepacking;
 
-fn put_number(out: &mut Encoded, mut number: u64) {
+fn put_number(out: &mut impl BufMut, mut number: u64) {
     while number >= 0x80 {
-        out.push(number as u8 | 0x80);
+        out.put_u8(number as u8 | 0x80);
         number >>= 7;
     }
-    out.push(number as u8);
+    out.put_u8(number as u8);
 }
 
-fn put_bytes(out: &mut Encoded, bytes: &[u8]) {
-    put_number(out, bytes.len() as u64);
-    out.extend_from_slice(bytes);
+/// The number of bytes that [`put_number`] writes.
+fn number_len(number: u64) -> usize {
+    number.max(1).ilog2() as usize / 7 + 1
 }
 
 #[inline]

@@ -83,10 +83,11 @@ impl RowTable {
 
     /// Replaces the page for this key, and returns the size of the row that had the key.
     fn repack(&mut self, key: &FullKey, new: Option<StoredRow<'_>>) -> Option<usize> {
-        let neighbours = [self.pages.floor(key), self.pages.iter_from(key).next()];
-        let starts = neighbours.map(|page| page.map(Page::key));
-        let of_same_kind = starts.into_iter().flatten().find(|it| it[0] == key[0]);
-        let page = of_same_kind.and_then(|start| self.pages.remove(&start));
+        let is_same_kind = |page: &&Page| page.kind() == key[0];
+        let next = || self.pages.iter_from(key).next().filter(is_same_kind);
+        let neighbour = self.pages.floor(key).filter(is_same_kind).or_else(next);
+        let start = neighbour.map(Page::key);
+        let page = start.and_then(|start| self.pages.remove(&start));
         let mut rows: Vec<_> = page.iter().flat_map(Page::rows).collect();
         let found = rows.binary_search_by(|it| it.full_key().cmp(key));
         let old_size = found.ok().map(|index| rows.remove(index).size());
