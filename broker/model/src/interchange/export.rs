@@ -5,6 +5,7 @@
 //! exchange and its bindings, predeclared objects and, unless requested, internal exchanges. It
 //! also omits bindings whose source or destination is omitted.
 
+use std::cell::LazyCell;
 use std::cmp::Ordering;
 use std::sync::Arc;
 
@@ -16,10 +17,14 @@ use super::{ObjectKind, PRODUCT, destination_type, values};
 use crate::auth::password;
 use crate::definitions::mqtt::is_group_exchange;
 use crate::definitions::{DestinationKind, HashingAlgorithm, PolicyKind, PolicyRow};
-use crate::topology::{Binding, Exchange, Topology, Vhost};
+use crate::topology::{Binding, Exchange, Queue, Topology, Vhost};
 
-/// The size of a chunk. A chunk exceeds it by at most one object.
+/// The size of a chunk. A chunk exceeds it by at most one object. Every chunk except the last ends
+/// with an object, which lets a backup check each chunk separately.
 const CHUNK_BYTES: usize = 32 << 10;
+/// An exchange with more than one in this many of its vhost's bindings is exported by visiting all
+/// destinations in order. Sorting those bindings would take more memory than the topology does.
+const LARGE_SOURCE_ONE_IN: usize = 16;
 /// The maximum number of notes about values that JSON cannot express.
 const NOTES_MAX: usize = 100;
 
@@ -230,7 +235,11 @@ impl File<'_> {
     }
 
     fn text(&mut self, text: &str) {
-        self.buffer.push_str(&Value::from(text).to_string());
+        if text.bytes().any(|it| matches!(it, 0..0x20 | b'"' | b'\\')) {
+            self.buffer.push_str(&Value::from(text).to_string());
+        } else {
+            self.buffer.extend(["\"", text, "\""]);
+        }
     }
 
     fn text_field(&mut self, name: &str, text: &str) {
@@ -491,12 +500,7 @@ impl File<'_> {
     }
 
     fn queues(&mut self, vhost: &Vhost, sessions: &SessionExpiries) {
-        let queues = vhost.queues().filter(|queue| queue.is_kept());
-        // Each name is stored next to its queue, so that sorting does not have to load the queues
-        // from memory.
-        let mut queues = Vec::from_iter(queues.map(|queue| (&*queue.name, queue)));
-        queues.sort_unstable_by_key(|(name, _)| *name);
-        for (_, queue) in queues {
+        for queue in sorted_queues(vhost) {
             self.item(|file| {
                 let mut lossy = false;
                 file.text_field("name", &values::text(&queue.name, &mut lossy));
@@ -518,12 +522,37 @@ impl File<'_> {
     }
 
     fn bindings(&mut self, vhost: &Vhost) {
+        let mut exchanges = Vec::from_iter(vhost.exchanges());
+        exchanges.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+        let counts = exchanges
+            .iter()
+            .map(|it| vhost.count_bindings_of_source(&it.name));
+        let counts = Vec::from_iter(counts);
+        let small_max = counts.iter().sum::<usize>() / LARGE_SOURCE_ONE_IN;
+        let queues = LazyCell::new(|| sorted_queues(vhost));
+        for (source, count) in exchanges.iter().zip(counts) {
+            if count <= small_max {
+                let bindings = vhost.bindings_of_source(&source.name);
+                self.sorted_bindings(vhost, bindings.filter(|it| has_destination(vhost, it)));
+                continue;
+            }
+            let to_queues = queues.iter().map(|it| (DestinationKind::Queue, &*it.name));
+            let to_exchanges = exchanges
+                .iter()
+                .map(|it| (DestinationKind::Exchange, &*it.name));
+            for (kind, name) in to_queues.chain(to_exchanges) {
+                let bindings = vhost.bindings_of_destination(kind, name);
+                self.sorted_bindings(vhost, bindings.filter(|it| *it.source == *source.name));
+            }
+        }
+    }
+
+    /// Both ends of each binding must exist.
+    fn sorted_bindings(&mut self, vhost: &Vhost, bindings: impl Iterator<Item = Binding>) {
         let written = |binding: &Binding| {
-            vhost.keeps(binding)
-                && ends_exist(vhost, binding)
-                && (self.internal || !touches_internal(vhost, binding))
+            vhost.keeps(binding) && (self.internal || !touches_internal(vhost, binding))
         };
-        let mut bindings: Vec<_> = vhost.bindings().filter(written).collect();
+        let mut bindings: Vec<_> = bindings.filter(written).collect();
         // Bindings often come in long sorted runs, which only the stable sort merges.
         bindings.sort_by(in_order);
         for binding in bindings {
@@ -566,12 +595,18 @@ fn in_order(a: &Binding, b: &Binding) -> Ordering {
         .then_with(|| arguments(a).cmp(&arguments(b)))
 }
 
-fn ends_exist(vhost: &Vhost, binding: &Binding) -> bool {
-    let destination = match binding.destination_kind {
+fn sorted_queues(vhost: &Vhost) -> Vec<&Queue> {
+    let mut queues = Vec::with_capacity(vhost.queues().len());
+    queues.extend(vhost.queues().filter(|queue| queue.is_kept()));
+    queues.sort_unstable_by(|a: &&Queue, b: &&Queue| <[u8]>::cmp(&a.name, &b.name));
+    queues
+}
+
+fn has_destination(vhost: &Vhost, binding: &Binding) -> bool {
+    match binding.destination_kind {
         DestinationKind::Queue => vhost.queue(&binding.destination).is_some(),
         DestinationKind::Exchange => vhost.exchange(&binding.destination).is_some(),
-    };
-    destination && vhost.exchange(&binding.source).is_some()
+    }
 }
 
 /// Whether an end of the binding is an internal exchange.

@@ -1,8 +1,8 @@
 //! `manifest.json`, which lists a backup's files and their checksums, including its own.
 
 use bytes::Bytes;
+use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 use warren_broker_core::shard::backup::SHARED_BODIES_SINCE;
 
 use super::encryption::Key;
@@ -81,19 +81,51 @@ pub(super) struct FileSum {
     pub(super) sha256: String,
 }
 
+/// Computes a [`FileSum`] from the parts of a file.
+pub(super) struct Hasher {
+    bytes: u64,
+    digest: Context,
+}
+
+impl Hasher {
+    pub(super) fn new() -> Self {
+        Self {
+            bytes: 0,
+            digest: Context::new(&SHA256),
+        }
+    }
+
+    pub(super) fn update(&mut self, part: &[u8]) {
+        self.bytes += part.len() as u64;
+        self.digest.update(part);
+    }
+
+    pub(super) fn finish(self, name: &str) -> FileSum {
+        let digest = self.digest.finish();
+        let sha256 = String::from_iter(digest.as_ref().iter().map(|byte| format!("{byte:02x}")));
+        FileSum {
+            name: name.to_owned(),
+            bytes: self.bytes,
+            sha256,
+        }
+    }
+}
+
 impl FileSum {
     pub(super) fn of(name: &str, contents: &[u8]) -> Self {
-        Self {
-            name: name.to_owned(),
-            bytes: contents.len() as u64,
-            sha256: sha256(contents),
-        }
+        let mut hasher = Hasher::new();
+        hasher.update(contents);
+        hasher.finish(name)
     }
 
     /// Compares the contents of a file with its length and checksum.
     pub(super) fn check(&self, contents: &[u8]) -> Result<(), String> {
+        self.compare(&Self::of(&self.name, contents))
+    }
+
+    pub(super) fn compare(&self, found: &Self) -> Result<(), String> {
         let name = &self.name;
-        let bytes = contents.len() as u64;
+        let bytes = found.bytes;
         if bytes < self.bytes {
             let missing = self.bytes - bytes;
             let all = self.bytes;
@@ -107,7 +139,7 @@ impl FileSum {
                 "{name} is {more} bytes longer than the manifest states"
             ));
         }
-        if sha256(contents) != self.sha256 {
+        if found.sha256 != self.sha256 {
             return Err(format!(
                 "{name} is corrupt or was modified: checksum mismatch"
             ));
@@ -275,12 +307,8 @@ impl Manifest {
             ..self.clone()
         };
         let text = serde_json::to_vec(&bare).expect("its values are text and numbers");
-        sha256(&text)
+        FileSum::of(MANIFEST, &text).sha256
     }
-}
-
-fn sha256(bytes: &[u8]) -> String {
-    format!("{:x}", Sha256::digest(bytes))
 }
 
 #[cfg(test)]

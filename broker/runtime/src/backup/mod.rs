@@ -10,6 +10,7 @@
 
 mod definitions;
 mod encryption;
+mod export;
 pub mod jobs;
 mod link_states;
 mod manifest;

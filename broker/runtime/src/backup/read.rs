@@ -10,13 +10,14 @@ use warren_broker_core::interchange::{FILE_BYTES_MAX, parse};
 
 use super::encryption::{self, Key};
 use super::link_states::LINK_STATES;
-use super::manifest::{self, MANIFEST, Manifest};
+use super::manifest::{self, FileSum, Hasher, MANIFEST, Manifest};
 use super::write::marked_backup;
 use super::{Backups, Error, Info, stamp};
 use crate::background;
 use crate::storage::{self, Kind};
 
 const CONCURRENT_READS: usize = 8;
+const PART_BYTES: u64 = 4 << 20;
 
 /// A part of a backup, or the description of its fault.
 pub(super) type Checked<T> = Result<Result<T, String>, Error>;
@@ -45,16 +46,35 @@ impl Backups {
         Ok((info, faults))
     }
 
-    pub(super) async fn faults_of_files(
-        &self,
-        name: &str,
-        manifest: &Manifest,
-    ) -> Result<Vec<String>, Error> {
+    async fn faults_of_files(&self, name: &str, manifest: &Manifest) -> Result<Vec<String>, Error> {
         let mut faults = Vec::from_iter(self.fault_of_definitions(name, manifest).await?);
         if manifest.messages.is_some() {
             faults.extend(self.faults_of_message_files(name, manifest).await?);
         }
         Ok(faults)
+    }
+
+    /// Compares a stored file with its checksum, and holds only one part of it in memory.
+    pub(super) async fn read_back(&self, name: &str, sum: &FileSum) -> Checked<()> {
+        let files = self.store().list(name).await?;
+        let Some(file) = files.iter().find(|it| it.name == sum.name) else {
+            return Ok(Err(format!("{} is missing", sum.name)));
+        };
+        let path = format!("{name}/{}", sum.name);
+        let mut hasher = Hasher::new();
+        for start in (0..file.bytes).step_by(PART_BYTES as usize) {
+            let range = start..file.bytes.min(start + PART_BYTES);
+            let part = match self.store().get_range(&path, range).await {
+                Ok(part) => part,
+                Err(error) => return fault_of(&sum.name, error).map(Err),
+            };
+            let hash = move || {
+                hasher.update(&part);
+                hasher
+            };
+            hasher = background::spawn(hash).await?;
+        }
+        Ok(sum.compare(&hasher.finish(&sum.name)))
     }
 
     /// The definitions file of a backup whose checksums are correct.

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use warren_broker_core::interchange::Scope;
 use warren_broker_core::topology::Topology;
 
 use super::encryption::{self, Key};
@@ -17,7 +16,6 @@ use super::manifest::{FileSum, MANIFEST, Manifest};
 use super::messages::{Saving, Snapshot};
 use super::{Backups, DAY_MS, Error, Info, SCHEDULE, stamp};
 use crate::background;
-use crate::definitions::export_topology;
 use crate::storage::Entry;
 
 /// A running backup renews its marker, so the node that wrote an older one has stopped.
@@ -50,9 +48,7 @@ impl Backups {
             Some(snapshot) => (snapshot.time_ms, Arc::clone(&snapshot.topology)),
             None => (self.now_ms(), Arc::clone(&self.broker.topology())),
         };
-        let backups = self.clone();
-        let export = move || backups.export(&topology, created_ms);
-        let (mut manifest, file) = background::spawn(export).await?;
+        let mut manifest = self.new_manifest(created_ms);
         let cluster_version = self.broker.topology().cluster_version();
         manifest.set_key(key.as_ref(), cluster_version);
         if messages.is_some() {
@@ -66,8 +62,9 @@ impl Backups {
             manifest,
             key,
         };
+        let files = (topology, links);
         let written = tokio::select! {
-            written = self.write_files(draft, (file, links), snapshot.zip(messages)) => written,
+            written = self.write_files(draft, files, snapshot.zip(messages)) => written,
             never = self.renew_marker(&name) => match never {},
         };
         warn_of_leftovers(self.remove_marker(&marker).await);
@@ -109,29 +106,15 @@ impl Backups {
         }
     }
 
-    fn export(&self, topology: &Topology, created_ms: u64) -> (Manifest, Vec<u8>) {
-        let (mut file, internal_exchanges) = (Vec::new(), true);
-        let mut append = |piece: &[u8]| file.extend_from_slice(piece);
-        let exported = export_topology(
-            &self.broker,
-            topology,
-            Scope::Cluster,
-            internal_exchanges,
-            &mut append,
-        );
-        // Only the export of a single vhost can fail.
-        let exported = exported.unwrap_or_default();
-        let manifest = Manifest {
+    fn new_manifest(&self, created_ms: u64) -> Manifest {
+        Manifest {
             cluster: self.cluster.to_string(),
             cluster_name: self.broker.cluster_name(),
             node: self.broker.config().node_name.clone(),
             created: stamp::readable(created_ms),
             created_ms,
-            objects: exported.objects,
-            notes: exported.notes,
             ..Manifest::default()
-        };
-        (manifest, file)
+        }
     }
 
     /// Stores a file of the backup, and adds it to the manifest.
@@ -155,11 +138,10 @@ impl Backups {
     async fn write_files(
         &self,
         mut draft: Draft,
-        (definitions, links): (Vec<u8>, Option<Vec<u8>>),
+        (topology, links): (Arc<Topology>, Option<Vec<u8>>),
         messages: Option<(Snapshot, Saving<'_>)>,
     ) -> Result<Info, Error> {
-        let (file, key) = (draft.manifest.definitions(), draft.key.clone());
-        self.put_file(&mut draft, (file, definitions), key).await?;
+        self.put_definitions(&mut draft, topology).await?;
         if let Some(links) = links {
             let key = draft.key.clone();
             self.put_file(&mut draft, (LINK_STATES, links), key).await?;
@@ -169,7 +151,15 @@ impl Backups {
         }
         draft.manifest.complete(&draft.name, draft.key.as_ref());
         let Draft { name, manifest, .. } = draft;
-        let faults = self.faults_of_files(&name, &manifest).await?;
+        let mut faults = Vec::from_iter(self.link_states(&name, &manifest).await?.err());
+        for sum in &manifest.files {
+            if sum.name == manifest.definitions() {
+                faults.extend(self.read_back(&name, sum).await?.err());
+            }
+        }
+        if manifest.messages.is_some() {
+            faults.extend(self.faults_of_message_files(&name, &manifest).await?);
+        }
         if !faults.is_empty() {
             return Err(Error::Damaged { name, faults });
         }

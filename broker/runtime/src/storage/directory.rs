@@ -22,7 +22,7 @@ impl From<io::Error> for Cause {
     }
 }
 
-async fn blocking<T: Send + 'static>(
+pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Cause> + Send + 'static,
 ) -> Result<T, Cause> {
     let done = background::spawn(work).await;
@@ -33,6 +33,20 @@ pub(super) async fn put(path: PathBuf, bytes: Bytes) -> Result<(), Cause> {
     blocking(move || {
         path.parent().map_or(Ok(()), files::create_directory)?;
         Ok(files::write(&path, &bytes)?)
+    })
+    .await
+}
+
+pub(super) async fn put_with<T: Send + 'static>(
+    path: PathBuf,
+    write: impl FnOnce(&mut dyn io::Write) -> io::Result<T> + Send + 'static,
+) -> Result<T, Cause> {
+    blocking(move || {
+        path.parent().map_or(Ok(()), files::create_directory)?;
+        let mut file = files::NewFile::create(&path)?;
+        let written = write(&mut file)?;
+        file.publish()?;
+        Ok(written)
     })
     .await
 }

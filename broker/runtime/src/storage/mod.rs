@@ -9,6 +9,7 @@ mod directory;
 mod retries;
 mod s3;
 
+use std::io;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -162,6 +163,26 @@ impl BackupStore {
             Backend::Bucket(bucket) => self.retries.run(|| bucket.put(key, bytes.clone())).await,
         };
         self.describe("write", key, done)
+    }
+
+    /// Like [`Self::put`], for contents that `write` produces on a background thread. Only a bucket
+    /// needs the whole object in memory.
+    pub async fn put_with<T: Send + 'static>(
+        &self,
+        key: &str,
+        write: impl FnOnce(&mut dyn io::Write) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, Error> {
+        if let Backend::Directory(root) = self.backend(key)? {
+            let done = directory::put_with(root.join(key), write).await;
+            return self.describe("write", key, done);
+        }
+        let collected = directory::blocking(move || {
+            let mut bytes = Vec::<u8>::new();
+            Ok((write(&mut bytes)?, bytes))
+        });
+        let (written, bytes) = self.describe("write", key, collected.await)?;
+        self.put(key, bytes.into()).await?;
+        Ok(written)
     }
 
     /// Reads an object of at most `limit` bytes.
