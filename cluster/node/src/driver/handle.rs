@@ -159,9 +159,9 @@ where
     M::Effect: Send,
     T: Copy + Send + 'static,
 {
-    /// Submits inputs in order, and steps the lane on this thread if it is idle. Small batches for
-    /// the log share a later step. It never waits for a disk, and must not be called from
-    /// [`Sink::outputs`]. Returns a receipt unless `inputs` is empty.
+    /// Submits inputs in order, and steps the lane on this thread if it is idle. Work that waits
+    /// for the log or a peer anyway shares a later step. It never waits for a disk, and must not be
+    /// called from [`Sink::outputs`]. Returns a receipt unless `inputs` is empty.
     pub fn submit(&self, inputs: &mut Vec<Input<M::Input, T>>) -> Option<Receipt> {
         if inputs.is_empty() {
             return None;
@@ -170,6 +170,9 @@ where
             Input::Propose { shard, batch, .. } => {
                 !shard.is_unlogged() && batch.len() < DEFERRED_BYTES_MAX
             }
+            Input::Transact { shard, .. } => !shard.is_unlogged(),
+            // The shard's leader may be here, but a step for it would end the groups of all others.
+            Input::Machine { shard, .. } => !shard.is_unlogged() && self.shared().peers.has_any(),
             _ => false,
         });
         let receipt = self.shared().inbox().extend(inputs.drain(..));

@@ -99,6 +99,11 @@ impl Peers {
         self.links.set(links).is_ok()
     }
 
+    /// Whether another node is reachable.
+    pub(super) fn has_any(&self) -> bool {
+        !self.reachable.borrow().is_empty()
+    }
+
     pub(super) fn set_linked(&self, node: NodeId, is_linked: bool) {
         self.linked.send_if_modified(|linked| match is_linked {
             true => linked.insert(node),
