@@ -29,7 +29,7 @@ use warren_runtime::audit::{self, Event};
 use warren_runtime::broker::Broker;
 use warren_runtime::definitions::export;
 use warren_runtime::exclusive_job::{ExclusiveJob, Held};
-use warren_runtime::import::{ImportOptions, bytes_limit, import};
+use warren_runtime::import::{ImportOptions, LaterParts, bytes_limit, import_parts};
 use warren_runtime::session_expiries;
 
 /// How long a client may take to send the next chunk of a file, or to read the next response.
@@ -173,7 +173,7 @@ impl Served for Service {
         Ok(Response::new(imported(
             who,
             broker,
-            definitions,
+            (definitions, LaterParts::default()),
             options,
             held,
         )))
@@ -230,7 +230,7 @@ impl Served for Service {
 pub(super) fn imported(
     who: Administrator,
     broker: Arc<Broker>,
-    definitions: Definitions,
+    (first, later): (Definitions, LaterParts),
     options: ImportOptions,
     held: Held,
 ) -> Answers<proto::ImportResponse> {
@@ -238,9 +238,9 @@ pub(super) fn imported(
     let (listener, mut steps) = mpsc::channel(WAITING_LIMIT);
     let work = async move {
         let _held = held;
-        let definitions = Arc::new(definitions);
+        let definitions = (Arc::new(first), later);
         let permit = Box::pin(who.confirm());
-        let outcome = import(permit, &broker, definitions, options, &listener).await;
+        let outcome = import_parts(permit, &broker, definitions, options, &listener).await;
         match &outcome {
             Ok(outcome) => tracing::info!(
                 created = outcome.created,

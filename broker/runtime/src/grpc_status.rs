@@ -18,6 +18,7 @@ impl From<ImportError> for Status {
         match error {
             ImportError::NotAllowed(status) => status,
             ImportError::Limit(_) => Self::invalid_argument(error.to_string()),
+            ImportError::Part(_) => Self::internal(error.to_string()),
             ImportError::Unheard => Self::cancelled(error.to_string()),
             ImportError::Refused => Self::unavailable(error.to_string()),
             ImportError::Undecided(undecided) => undecided.into(),
@@ -48,9 +49,9 @@ impl From<backup::Error> for Status {
             backup::Error::Peer { .. } | backup::Error::Cluster(_) => {
                 Self::unavailable(error.to_string())
             }
-            backup::Error::Storage(_) | backup::Error::Interrupted(_) => {
-                Self::internal(error.to_string())
-            }
+            backup::Error::Storage(_)
+            | backup::Error::Temporary { .. }
+            | backup::Error::Interrupted(_) => Self::internal(error.to_string()),
         }
     }
 }

@@ -8,6 +8,7 @@
 //! - From then on the import runs to completion while there is a majority, even if the caller
 //!   disconnects.
 
+mod parts;
 mod sessions_in_use;
 
 use std::collections::{BTreeSet, VecDeque};
@@ -27,6 +28,8 @@ use warren_broker_core::topology::object_limits::NewObjects;
 use warren_cluster::task::{BoxFuture, spawn_blocking};
 use warren_cluster_core::rows::{Committed, Write};
 
+pub use self::parts::LaterParts;
+pub(crate) use self::parts::LoadPart;
 pub use self::sessions_in_use::SessionsInUse;
 use crate::audit::{self, Event};
 use crate::broker::operations::{Undecided, decided};
@@ -38,6 +41,7 @@ const TRIES: usize = 5;
 const WINDOW: usize = 3;
 /// The number of entries per message to the listener.
 const ENTRIES_PER_REPORT: usize = 500;
+const NOT_STARTED: &str = "not started yet";
 
 /// A file may have a sixteenth of the memory, because its parsed form is many times as large.
 const FILE_PARTS: u64 = 16;
@@ -93,6 +97,8 @@ pub enum ImportError {
     Contended,
     #[error("cannot import the definitions: {0}")]
     Limit(String),
+    #[error("cannot read a temporary file: {0}; the restore is incomplete, so run it again")]
+    Part(String),
     #[error(transparent)]
     Undecided(#[from] Undecided),
 }
@@ -114,6 +120,18 @@ pub fn import<'a>(
     options: ImportOptions,
     listener: &'a Listener,
 ) -> BoxFuture<'a, Result<Outcome, ImportError>> {
+    let parts = (definitions, LaterParts::default());
+    import_parts(permit, broker, parts, options, listener)
+}
+
+/// Like [`import`], for a backup that may have several parts.
+pub fn import_parts<'a>(
+    permit: BoxFuture<'a, Result<(), Status>>,
+    broker: &'a Arc<Broker>,
+    definitions: (Arc<Definitions>, LaterParts),
+    options: ImportOptions,
+    listener: &'a Listener,
+) -> BoxFuture<'a, Result<Outcome, ImportError>> {
     Box::pin(import_and_record(
         permit,
         broker,
@@ -126,11 +144,11 @@ pub fn import<'a>(
 async fn import_and_record(
     permit: BoxFuture<'_, Result<(), Status>>,
     broker: &Arc<Broker>,
-    definitions: Arc<Definitions>,
+    definitions: (Arc<Definitions>, LaterParts),
     options: ImportOptions,
     listener: &Listener,
 ) -> Result<Outcome, ImportError> {
-    let outcome = plan_and_commit(permit, broker, definitions, options, listener).await;
+    let outcome = parts::commit_all(permit, broker, definitions, options, listener).await;
     let event = Event::new("definitions", "import").with("prune", options.prune);
     let event = match &outcome {
         Ok(outcome) => event
@@ -148,8 +166,9 @@ async fn import_and_record(
     outcome
 }
 
+/// Only the first part has a `permit`. Later parts continue without a listener.
 async fn plan_and_commit(
-    permit: BoxFuture<'_, Result<(), Status>>,
+    mut permit: Option<BoxFuture<'_, Result<(), Status>>>,
     broker: &Arc<Broker>,
     mut definitions: Arc<Definitions>,
     options: ImportOptions,
@@ -157,7 +176,6 @@ async fn plan_and_commit(
 ) -> Result<Outcome, ImportError> {
     let mut sessions = SessionsInUse::default();
     let mut first: Option<Outcome> = None;
-    let mut permit = Some(permit);
     for _ in 0..TRIES {
         // A later topology could lack a subscription whose client the search has not seen.
         let topology = Arc::clone(&broker.topology());
@@ -173,7 +191,7 @@ async fn plan_and_commit(
         later_notes.retain(|it| !outcome.notes.contains(it));
         let (entries, transactions) = (plan.entries, plan.transactions);
         let has_listener = report_entries(entries, begins, listener).await;
-        if begins && !has_listener {
+        if permit.is_some() && !has_listener {
             return Err(ImportError::Unheard);
         }
         if let Some(permit) = permit.take() {
@@ -265,7 +283,7 @@ fn counted(plan: &Plan, options: ImportOptions) -> Outcome {
 fn link_notes(plan: &Plan, options: ImportOptions) -> Vec<String> {
     let state = match (options.links, options.dry_run) {
         _ if !options.resets => return Vec::new(),
-        (Links::Omit, _) => "not started yet",
+        (Links::Omit, _) => NOT_STARTED,
         (_, true) => "would be started",
         (_, false) => "started",
     };

@@ -14,7 +14,7 @@ use warren_runtime::audit::{self, Event};
 use warren_runtime::backup::{self, Info, Selection, peers};
 use warren_runtime::cluster;
 use warren_runtime::exclusive_job::{ExclusiveJob, Held};
-use warren_runtime::import::{self, ImportError, ImportOptions, Step};
+use warren_runtime::import::{self, ImportError, ImportOptions, LaterParts, Step};
 
 use super::cluster::{MissingNode, missing_nodes, node_name};
 use crate::answer::{self, Answer};
@@ -261,7 +261,7 @@ async fn import_file(call: Call) -> Answer {
     let options = options(&call, false)?;
     let vhost = call.option("vhost").filter(|it| !it.is_empty());
     let definitions = read(call.body.bytes.clone(), vhost.map(str::to_owned)).await?;
-    run(&call, definitions, options).await
+    run(&call, (definitions, LaterParts::default()), options).await
 }
 
 async fn read(file: Bytes, vhost: Option<String>) -> Result<Definitions, Error> {
@@ -269,8 +269,12 @@ async fn read(file: Bytes, vhost: Option<String>) -> Result<Definitions, Error> 
     parsed.map_err(|error| Error::bad_request(error.to_string()))
 }
 
-async fn run(call: &Call, definitions: Definitions, options: ImportOptions) -> Answer {
-    let definitions = Arc::new(definitions);
+async fn run(
+    call: &Call,
+    (first, later): (Definitions, LaterParts),
+    options: ImportOptions,
+) -> Answer {
+    let definitions = (Arc::new(first), later);
     // A real import writes its own audit record.
     audit::pass_over();
     let (listener, steps) = mpsc::channel(1);
@@ -280,8 +284,9 @@ async fn run(call: &Call, definitions: Definitions, options: ImportOptions) -> A
             .map_err(|_| Status::aborted("cannot confirm the caller's login"))
     };
     let permit = Box::pin(permit);
-    let importing =
-        async move { import::import(permit, &call.broker, definitions, options, &listener).await };
+    let importing = async move {
+        import::import_parts(permit, &call.broker, definitions, options, &listener).await
+    };
     let (outcome, (entries, omitted)) = tokio::join!(importing, entries(steps));
     let outcome = outcome.map_err(|error| match error {
         ImportError::Limit(_) => Error::bad_request(error.to_string()),

@@ -41,6 +41,70 @@ async fn restore(node: &Node, name: &str, prune: bool) -> Result<Imported, Statu
     imported(answer.into_inner()).await
 }
 
+const GROUP: &[u8] = br#"{
+    "exchanges": [{"vhost": "/", "name": "mqtt-share-g", "type": "fanout"}],
+    "queues": [{"vhost": "/", "name": "mqtt-share-g"},
+        {"vhost": "/", "name": "mqtt-subscription-aqos1"}],
+    "bindings": [
+        {"vhost": "/", "source": "amq.topic", "destination": "mqtt-share-g",
+            "destination_type": "queue", "routing_key": "t"},
+        {"vhost": "/", "source": "mqtt-share-g", "destination": "mqtt-subscription-aqos1",
+            "destination_type": "queue"}]}"#;
+
+async fn node_with_small_parts(change: impl FnOnce(&mut Config)) -> Node {
+    Node::with_backups(change, |it| Backups::of(it).in_parts_above(400)).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restore_in_parts_equals_the_ordinary_restore() {
+    let source = node_with_small_parts(|_| {}).await;
+    for file in [FIXTURE, GROUP] {
+        source
+            .import(file, proto::ImportOptions::default())
+            .await
+            .expect("imports");
+    }
+    let name = create(&source).await.name;
+    let share = |config: &mut Config| config.backup.folder = Some(source.data().join("backups"));
+    let mut results = Vec::new();
+    for node in [Node::start(share).await, node_with_small_parts(share).await] {
+        assert_eq!(verify(&node, &name).await.expect("reads"), [""; 0]);
+        let result = restore(&node, &name, false).await.expect("restores").result;
+        assert!(
+            result.created > 20 && result.blocked.is_empty(),
+            "{result:?}"
+        );
+        let file = warren_broker_core::interchange::parse(&node.export("").await, None);
+        results.push((result.created, result.changed, file.expect("parses")));
+        node.stop().await;
+    }
+    assert_eq!(results[0], results[1]);
+    source.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restore_in_parts_refuses_pruning_and_a_modified_file_before_any_change() {
+    let node = node_with_small_parts(|_| {}).await;
+    let name = create(&node).await.name;
+    let before = node.version();
+    let refused = restore(&node, &name, true).await.map(|_| ());
+    assert!(
+        refused
+            .expect_err("is refused")
+            .message()
+            .contains("without `prune`")
+    );
+    let file = node.data().join(format!("backups/{name}/definitions.json"));
+    let text = fs::read_to_string(&file).expect("reads");
+    fs::write(file, text.replace("guest", "quest")).expect("writes");
+    let faults = verify(&node, &name).await.expect("reads").concat();
+    assert!(faults.contains("checksum mismatch"), "{faults}");
+    let refused = restore(&node, &name, false).await.map(|_| ());
+    assert_eq!(refused.expect_err("is corrupt").code(), Code::DataLoss);
+    assert_eq!(node.version(), before);
+    node.stop().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn restore_brings_back_the_backed_up_definitions() {
     let node = Node::start(|_| {}).await;

@@ -69,6 +69,13 @@ struct Node {
 
 impl Node {
     async fn start(change: impl FnOnce(&mut Config)) -> Self {
+        Self::with_backups(change, Backups::of).await
+    }
+
+    async fn with_backups(
+        change: impl FnOnce(&mut Config),
+        backups: fn(&Arc<Broker>) -> Backups,
+    ) -> Self {
         let name = format!("warren-admin-{:x}", warren_runtime::broker::random());
         let folder = std::env::temp_dir().join(name);
         let any: SocketAddr = "127.0.0.1:0".parse().expect("an address");
@@ -86,7 +93,7 @@ impl Node {
         let ports = warren_runtime::ports::Port::configured(&config).expect("the usual ones");
         let broker = Arc::new(Broker::new(config, Registry::default(), ports));
         definitions::open(&broker).expect("opens");
-        let backups = Arc::new(Backups::of(&broker));
+        let backups = Arc::new(backups(&broker));
         let routes = routes(&broker, &backups).expect("serves");
         let cluster = warren::node::cluster::start(&broker, listener, any, any, routes).await;
         let cluster = cluster.expect("founds");

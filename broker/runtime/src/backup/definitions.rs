@@ -1,15 +1,19 @@
 //! Reads the definitions that a restore imports, and adds the warnings that an operator needs.
 
+use std::sync::Arc;
+
 use warren_broker_core::definitions::links::{Component, Shovel, ShovelSource, Upstream};
+use warren_broker_core::definitions::{PolicyKind, PolicyRow};
 use warren_broker_core::interchange::plan::{Links, brokers, federates};
 use warren_broker_core::interchange::{Definitions, Notes, Origin, parse};
 use warren_broker_core::printable::printable;
+use warren_broker_core::topology::Topology;
 use warren_cluster::task::BoxFuture;
 use warren_cluster_core::ids::Time;
 
-use super::{Backups, Error, Selection, link_states, peers};
+use super::{Backups, Error, Info, Selection, link_states, peers};
 use crate::background;
-use crate::import::ImportOptions;
+use crate::import::{ImportOptions, LaterParts};
 
 /// Interprets the two options of a restore request that select links.
 pub fn links_to_restore(without_links: bool, links_only: bool) -> Result<Links, Error> {
@@ -31,12 +35,13 @@ pub fn definitions_to_restore<'a>(
     selection: &'a Selection,
     options: ImportOptions,
     resubscribe: bool,
-) -> BoxFuture<'a, Result<Definitions, Error>> {
+) -> BoxFuture<'a, Result<(Definitions, LaterParts), Error>> {
     Box::pin(async move {
-        let (info, file) = peers::read(backups, name).await?;
-        let all = background::spawn(move || parse(&file, None)).await?;
-        let all = all.map_err(|error| Error::damaged(name, error.to_string()))?;
+        let (info, all, later) = read(backups, name, selection, options).await?;
         let mut selected = selection.apply(all, options.prune, &backups.broker.topology())?;
+        if !later.parts.is_empty() {
+            refuse_early_links(&selected, &backups.broker.topology())?;
+        }
         if !resubscribe && selection.queue.is_none() && options.links != Links::Only {
             selected.origin = Some(Origin::Backup(Time(info.created_ms)));
         }
@@ -58,8 +63,68 @@ pub fn definitions_to_restore<'a>(
             notes.append(&selected.notes);
         }
         selected.notes = notes;
-        Ok(selected)
+        Ok((selected, later))
     })
+}
+
+async fn read(
+    backups: &Backups,
+    name: &str,
+    selection: &Selection,
+    options: ImportOptions,
+) -> Result<(Info, Definitions, LaterParts), Error> {
+    let Some((info, file)) = backups.find_large(name).await? else {
+        let (info, file) = peers::read(backups, name).await?;
+        let all = background::spawn(move || parse(&file, None)).await?;
+        let all = all.map_err(|error| Error::damaged(name, error.to_string()))?;
+        return Ok((info, all, LaterParts::default()));
+    };
+    let is_one_part = selection.queue.is_some() || options.links == Links::Only;
+    if options.prune || (options.dry_run && !is_one_part) {
+        let option = if options.prune { "prune" } else { "dry_run" };
+        return Err(Error::Invalid(format!(
+            "{name} is so large that it is restored in parts; repeat the command without `{option}`"
+        )));
+    }
+    let selection = selection.clone();
+    let present = Arc::clone(&backups.broker.topology());
+    let directory = backups.broker.config().data_dir.clone();
+    let split = move || match is_one_part {
+        true => file
+            .first_part(&selection)
+            .map(|it| (it, LaterParts::default())),
+        false => file.split(selection.vhost.as_deref(), &present, &directory),
+    };
+    let (first, later) = background::spawn(split).await??;
+    Ok((info, first, later))
+}
+
+/// An existing policy federates a new exchange at once, but its bindings come in later parts.
+fn refuse_early_links(first: &Definitions, present: &Topology) -> Result<(), Error> {
+    for (name, contents) in &first.contents {
+        let vhost = present.vhost(name);
+        let vhost = vhost.filter(|it| {
+            it.link_parameters()
+                .of(Component::Upstream)
+                .next()
+                .is_some()
+        });
+        let Some(vhost) = vhost else {
+            continue;
+        };
+        for exchange in contents.exchanges.keys() {
+            let bytes = exchange.as_bytes();
+            let takes = |it: &PolicyRow| it.apply_to.takes_exchanges();
+            let policy = vhost.policies().find(PolicyKind::User, bytes, takes);
+            if vhost.exchange(bytes).is_none() && policy.is_some_and(|it| federates(&it.row)) {
+                return Err(Error::Invalid(printable(&format!(
+                    "a policy would federate exchange '{exchange}' in vhost '{name}' before its \
+                     bindings are restored, which drops messages; exclude it from the policy first"
+                ))));
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Names the queues on other brokers that the links of a backup from version 0.3 leave behind. Such

@@ -17,7 +17,7 @@ use crate::broker::Broker;
 use crate::definitions::export_topology;
 use crate::storage::OBJECT_BYTES_MAX;
 
-/// A restore reads the file in one call. Encryption adds 28 bytes.
+/// A restore reads an encrypted file, or one in a bucket, in one call. Encryption adds 28 bytes.
 const FILE_BYTES_MAX: usize = OBJECT_BYTES_MAX - 28;
 
 impl Backups {
@@ -29,11 +29,14 @@ impl Backups {
     ) -> Result<(), Error> {
         let broker = Arc::clone(&self.broker);
         let file = draft.manifest.definitions();
+        let is_unlimited = draft.key.is_none() && !self.store().is_bucket();
         let (exported, check) = if let Some(key) = draft.key.clone() {
             // The cipher seals a file in one call.
             let collect = move || {
                 let mut bytes = Vec::<u8>::new();
-                let result = export(&broker, &topology, &mut |it| bytes.extend_from_slice(it));
+                let result = export(&broker, &topology, is_unlimited, &mut |it| {
+                    bytes.extend_from_slice(it)
+                });
                 (result, bytes)
             };
             let (result, bytes) = background::spawn(collect).await?;
@@ -43,7 +46,7 @@ impl Backups {
             let write = move |out: &mut dyn io::Write| {
                 let mut hasher = Hasher::new();
                 let mut written: io::Result<()> = Ok(());
-                let result = export(&broker, &topology, &mut |chunk| {
+                let result = export(&broker, &topology, is_unlimited, &mut |chunk| {
                     if written.is_ok() {
                         hasher.update(chunk);
                         written = out.write_all(chunk);
@@ -59,7 +62,9 @@ impl Backups {
         draft.manifest.objects = exported.objects;
         draft.manifest.notes = exported.notes;
         let mut fault = check.fault;
-        if fault.is_none() && check.has_replaced_names {
+        // Only a scan finds a part that is too large to restore.
+        let is_large = draft.manifest.bytes_of(file) > self.whole_bytes_max;
+        if fault.is_none() && (check.has_replaced_names || is_large) {
             fault = self
                 .fault_of_definitions(&draft.name, &signed(draft))
                 .await?;
@@ -76,8 +81,16 @@ fn signed(draft: &Draft) -> Manifest {
 }
 
 /// Emits nothing more after a fault.
-fn export(broker: &Broker, topology: &Topology, emit: &mut dyn FnMut(&[u8])) -> (Exported, Check) {
-    let mut check = Check::default();
+fn export(
+    broker: &Broker,
+    topology: &Topology,
+    is_unlimited: bool,
+    emit: &mut dyn FnMut(&[u8]),
+) -> (Exported, Check) {
+    let mut check = Check {
+        is_unlimited,
+        ..Check::default()
+    };
     let mut checked = |chunk: &[u8]| {
         if check.fault.is_none() {
             check.fault = check.push(chunk).err();
@@ -102,6 +115,8 @@ struct Check {
     /// Reopens the section in which the previous chunk ended.
     start: Vec<u8>,
     bytes: usize,
+    /// Whether a restore can read the file in parts.
+    is_unlimited: bool,
     /// Names with invalid UTF-8 can become equal, which only parsing the whole file detects.
     has_replaced_names: bool,
     fault: Option<String>,
@@ -110,9 +125,10 @@ struct Check {
 impl Check {
     fn push(&mut self, chunk: &[u8]) -> Result<(), String> {
         self.bytes += chunk.len();
-        if self.bytes > FILE_BYTES_MAX {
+        if self.bytes > FILE_BYTES_MAX && !self.is_unlimited {
             return Err(format!(
-                "definitions.json exceeds the {FILE_BYTES_MAX} bytes that a restore can read"
+                "definitions.json exceeds the {FILE_BYTES_MAX} bytes that a restore can read; only \
+                 an unencrypted backup in a directory may be larger"
             ));
         }
         let end = if chunk.ends_with(b"\n") { "" } else { "]}" };
@@ -169,5 +185,7 @@ mod tests {
         let mut check = after_first_chunk();
         check.bytes = FILE_BYTES_MAX;
         assert!(check.push(b"]\n}\n").is_err());
+        check.is_unlimited = true;
+        assert_eq!(check.push(b"]\n}\n"), Ok(()));
     }
 }

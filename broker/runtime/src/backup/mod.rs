@@ -16,8 +16,10 @@ mod link_states;
 mod manifest;
 mod messages;
 mod monitor;
+mod parts;
 pub mod peers;
 mod read;
+mod scan;
 mod schedule;
 mod selection;
 mod stamp;
@@ -94,6 +96,11 @@ pub enum Error {
     Storage(#[from] storage::Error),
     #[error(transparent)]
     Busy(#[from] Busy),
+    #[error("cannot write the temporary files of the restore in {directory}: {cause}")]
+    Temporary {
+        directory: String,
+        cause: std::io::Error,
+    },
     #[error("node {node}: {cause}")]
     Peer { node: u64, cause: String },
     #[error("the backup task ended unexpectedly: {0}")]
@@ -115,6 +122,8 @@ pub struct Backups {
     store: BackupStore,
     /// Read unencrypted backups although a key is configured.
     allows_unencrypted: bool,
+    /// A larger definitions file is read in parts.
+    whole_bytes_max: u64,
 }
 
 /// Creates the daily backups and monitors the storage, for as long as it is polled.
@@ -136,6 +145,7 @@ impl Backups {
             cluster: broker.lane().cluster(),
             store: broker.backups.store.clone(),
             allows_unencrypted: false,
+            whole_bytes_max: storage::OBJECT_BYTES_MAX as u64,
         }
     }
 
@@ -144,6 +154,15 @@ impl Backups {
     pub fn allowing_unencrypted(&self, allows_unencrypted: bool) -> Self {
         Self {
             allows_unencrypted,
+            ..self.clone()
+        }
+    }
+
+    /// A copy that reads smaller files in parts too, so that tests need no large backup.
+    #[must_use]
+    pub fn in_parts_above(&self, whole_bytes_max: u64) -> Self {
+        Self {
+            whole_bytes_max,
             ..self.clone()
         }
     }

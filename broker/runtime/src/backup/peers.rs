@@ -14,6 +14,7 @@ use warren_cluster_core::ids::NodeId;
 
 use super::jobs::{self, Job, Request};
 use super::link_states::LinkStates;
+use super::read::TOO_LARGE_TO_SEND;
 use super::{Backups, Error, Info, Status};
 use crate::broker::Broker;
 
@@ -117,6 +118,7 @@ pub fn read<'a>(
         let request = request_for(backups, name);
         let cause = match cluster.query_node(node, READ, request.clone().into()).await {
             Ok(file) => return Ok((info, file)),
+            Err(cause) if cause == TOO_LARGE_TO_SEND => return Err(owner_failed(node, &cause)),
             Err(cause) => cause,
         };
         // A peer's error is only text, but callers tell corruption from other failures.
@@ -124,10 +126,7 @@ pub fn read<'a>(
         Err(
             match query_peer::<(Info, Vec<_>)>(&cluster, node, VERIFY, &request).await {
                 Ok((_, faults)) if !faults.is_empty() => Error::Damaged { name, faults },
-                _ => Error::Peer {
-                    node: node.0,
-                    cause,
-                },
+                _ => owner_failed(node, &cause),
             },
         )
     })
@@ -158,10 +157,7 @@ pub fn verify<'a>(
             local => return local,
         };
         let verified = query_peer(&cluster, node, VERIFY, &request_for(backups, name)).await;
-        verified.map_err(|cause| Error::Peer {
-            node: node.0,
-            cause,
-        })
+        verified.map_err(|cause| owner_failed(node, &cause))
     })
 }
 
@@ -210,6 +206,12 @@ pub async fn jobs_of(backups: &Backups, node: NodeId) -> Result<Vec<Job>, Error>
         node: node.0,
         cause,
     })
+}
+
+/// A request to another node has limits of time and size, which a large backup exceeds.
+fn owner_failed(NodeId(node): NodeId, cause: &str) -> Error {
+    let cause = format!("{cause}; run the command on node {node}, which has the backup");
+    Error::Peer { node, cause }
 }
 
 fn request_for(backups: &Backups, name: &str) -> String {

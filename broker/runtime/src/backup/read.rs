@@ -18,6 +18,7 @@ use crate::storage::{self, Kind};
 
 const CONCURRENT_READS: usize = 8;
 const PART_BYTES: u64 = 4 << 20;
+pub(super) const TOO_LARGE_TO_SEND: &str = "the backup is too large to send to another node";
 
 /// A part of a backup, or the description of its fault.
 pub(super) type Checked<T> = Result<Result<T, String>, Error>;
@@ -184,6 +185,9 @@ impl Backups {
     }
 
     async fn definitions(&self, name: &str, manifest: &Manifest) -> Checked<Bytes> {
+        if self.large_file(name, manifest)?.is_some() {
+            return Err(Error::Invalid(TOO_LARGE_TO_SEND.to_owned()));
+        }
         let key = self.key_of(name, manifest)?;
         self.listed_file((name, manifest), manifest.definitions(), key)
             .await
@@ -215,12 +219,17 @@ impl Backups {
         name: &str,
         manifest: &Manifest,
     ) -> Result<Option<String>, Error> {
-        let file = self.definitions(name, manifest).await?;
         let check = |file: Bytes| {
             let checked = parse(&file, None).and_then(|it| it.check());
             checked.map_err(|error| format!("definitions.json cannot be read: {error}"))
         };
-        match background::spawn(move || file.and_then(check).err()).await? {
+        let fault = if let Some(file) = self.large_file(name, manifest)? {
+            background::spawn(move || file.fault()).await?
+        } else {
+            let file = self.definitions(name, manifest).await?;
+            background::spawn(move || file.and_then(check).err()).await?
+        };
+        match fault {
             None => Ok(self.link_states(name, manifest).await?.err()),
             fault => Ok(fault),
         }

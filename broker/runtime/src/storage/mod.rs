@@ -11,7 +11,7 @@ mod s3;
 
 use std::io;
 use std::ops::Range;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -142,6 +142,14 @@ impl BackupStore {
     /// The directory's path, or the bucket's URL.
     pub fn location(&self) -> String {
         self.place("")
+    }
+
+    /// The store's directory. `None` for a bucket.
+    pub fn directory(&self) -> Option<&Path> {
+        match &self.backend {
+            Backend::Directory(root) => Some(root.as_path()),
+            Backend::Bucket(_) => None,
+        }
     }
 
     pub fn is_bucket(&self) -> bool {

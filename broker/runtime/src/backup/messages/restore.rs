@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use metrics::{counter, describe_counter};
 use serde::{Deserialize, Serialize};
-use warren_broker_core::definitions::mqtt::{StoreName, session_queue};
+use warren_broker_core::definitions::mqtt::{StoreName, is_session_name, session_queue};
 use warren_broker_core::interchange::{Definitions, parse};
 use warren_broker_core::message;
 use warren_broker_core::operations::{Actor, Operation};
@@ -31,6 +31,7 @@ use super::targets::{self, Target, Targets};
 use super::{shards, streams};
 use crate::background;
 use crate::backup::jobs::Tracker;
+use crate::backup::parts::is_missing_queue;
 use crate::backup::{Error, Selection};
 use crate::broker::Broker;
 
@@ -151,9 +152,33 @@ impl Source {
         all.map_err(|error| Error::Invalid(error.to_string()))
     }
 
+    /// Definitions that have at least the selected session queues that the cluster lacks.
+    async fn missing_sessions(&self, selection: &Selection) -> Result<Definitions, Error> {
+        let Some(file) = self.backups.large_file(&self.name, &self.manifest)? else {
+            return self.saved_definitions().await;
+        };
+        let present = Arc::clone(&self.backups.broker.topology());
+        let selection = selection.clone();
+        let read = move || {
+            file.read(&mut |it| {
+                let name = &it.fields.name;
+                Ok(is_session_name(name.as_bytes())
+                    && selection.target(&it.fields.vhost, name).is_some()
+                    && is_missing_queue(it, &present))
+            })
+        };
+        background::spawn(read).await?
+    }
+
     /// Tells a mistyped name from a vhost or a queue that had no messages.
     async fn check_selection(&self, selection: &Selection) -> Result<(), Error> {
-        let all = self.saved_definitions().await?;
+        let all = match self.backups.large_file(&self.name, &self.manifest)? {
+            Some(file) => {
+                let selection = selection.clone();
+                background::spawn(move || file.first_part(&selection)).await??
+            }
+            None => self.saved_definitions().await?,
+        };
         selection
             .apply(all, false, &self.backups.broker.topology())
             .map(drop)
@@ -202,7 +227,10 @@ impl<'a> Restorer<'a> {
 
     /// Reports the MQTT sessions that would lack their subscriptions, before the first write.
     async fn check_sessions(&mut self) -> Result<(), Error> {
-        let saved = self.source.saved_definitions().await?;
+        let saved = self
+            .source
+            .missing_sessions(&self.options.selection)
+            .await?;
         let (selection, topology) = (&self.options.selection, self.broker.topology());
         let faults = self.mqtt.find_missing_queues(&saved, selection, &topology);
         // After a restore of the definitions, only a client with a new session deletes its queue.
