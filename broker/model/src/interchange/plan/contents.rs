@@ -428,14 +428,17 @@ impl VhostImport<'_> {
             && present.is_none()
     }
 
-    /// The keys of the existing bindings, in the form that a file would give them.
+    /// The keys of the existing bindings to the file's destinations, as a file would give them.
     fn existing_bindings(&self) -> BTreeSet<RowKey> {
-        let Some(vhost) = self.present.filter(|_| !self.wanted.bindings.is_empty()) else {
+        let Some(vhost) = self.present else {
             return BTreeSet::new();
         };
-        let bindings = vhost.bindings();
-        bindings
-            .map(|binding| file_key(self.name, &binding))
+        let key = |binding| file_key(self.name, &binding);
+        let wanted = self.wanted.bindings.values();
+        let ends = BTreeSet::from_iter(wanted.map(|it| (it.destination_kind, &*it.destination)));
+        ends.into_iter()
+            .flat_map(|(kind, name)| vhost.bindings_of_destination(kind, name.as_bytes()))
+            .map(key)
             .collect()
     }
 

@@ -402,9 +402,13 @@ impl Planner<'_> {
     /// Deletes the users, vhosts and permissions that the file lacks, and the permissions of the
     /// deleted users and vhosts.
     fn delete_pruned(&self, leaving: &Pruned, unit: &mut UnitPlan) {
-        let mut grants: Vec<_> = self.topology.all_grants().collect();
-        grants.sort_unstable_by(|a, b| (a.0, a.1).cmp(&(b.0, b.1)));
         let prunes = self.prunes(Section::Permissions);
+        let has_orphans = !leaving.users.is_empty() || !leaving.vhosts.is_empty();
+        let mut grants = Vec::new();
+        if prunes || has_orphans || self.prunes(Section::TopicPermissions) {
+            grants.extend(self.topology.all_grants());
+        }
+        grants.sort_unstable_by(|a, b| (a.0, a.1).cmp(&(b.0, b.1)));
         for (user, vhost, grants) in grants {
             let key = (user.to_string(), vhost.to_string());
             let orphaned = leaving.users.contains(user) || leaving.vhosts.contains(vhost);
