@@ -285,11 +285,15 @@ impl Node {
     /// Whether the node has no work until the next input or timeout.
     #[must_use]
     pub fn is_idle(&self) -> bool {
-        let waits = |served: &Served| !served.events.is_empty();
         !self.wants_step
             && self.inputs.is_empty()
             && self.noted.is_empty()
-            && !self.sessions.values().any(|it| waits(it))
+            && !self.has_session_events()
+    }
+
+    /// Whether a session has events that it will handle in its next turn.
+    pub(crate) fn has_session_events(&self) -> bool {
+        self.sessions.values().any(|it| !it.events.is_empty())
     }
 
     /// Describes the node's pending work for a failure report.

@@ -21,7 +21,7 @@ const TRANSFER_MICROS: u64 = 500_000;
 impl Cluster {
     /// Breaks a link in a quarter of the runs, after the other faults have ended.
     pub(super) fn break_links(&mut self) {
-        if !self.rng.permille(250) || !self.recover_from_faults() {
+        if !self.rng.permille(250) || !self.recover_until(Self::are_routes_direct) {
             return;
         }
         self.break_a_link();
@@ -34,9 +34,13 @@ impl Cluster {
 
     /// Ends all faults, and returns whether the cluster then becomes healthy in time.
     pub(super) fn recover_from_faults(&mut self) -> bool {
+        self.recover_until(Self::is_connected)
+    }
+
+    fn recover_until(&mut self, is_network_ready: fn(&Self) -> bool) -> bool {
         self.end_all_faults();
         let end = self.now + CALM_MICROS_MAX;
-        while !(self.operator.is_idle() && self.is_settled() && self.is_connected()) {
+        while !(self.operator.is_idle() && self.is_settled() && is_network_ready(self)) {
             self.start_all();
             self.run_round();
             if self.is_over() || self.now > end {
@@ -51,6 +55,14 @@ impl Cluster {
         let running = Running(&self.hosts);
         let mut hosts = self.hosts.iter().filter(|host| !host.is_removed);
         hosts.all(|host| self.net.reaches_all(host.id, &running))
+    }
+
+    /// Whether all links are connected and in use. A repaired link stays unused during its
+    /// probation. Breaking a link of its relay would then cut two routes, and could isolate a node.
+    fn are_routes_direct(&self) -> bool {
+        let hosts = self.hosts.iter().filter(|host| !host.is_removed);
+        let mut nodes = hosts.filter_map(|host| host.node.as_ref());
+        self.is_connected() && !nodes.any(Node::uses_relay)
     }
 
     pub(super) fn run_round(&mut self) {

@@ -122,6 +122,10 @@ impl Node {
         self.lane.reachable()
     }
 
+    pub(crate) fn uses_relay(&self) -> bool {
+        !self.lane.relays().is_empty()
+    }
+
     /// The node's view of its peers at its last step.
     pub(crate) fn peer_status(&self) -> PeerStatus {
         self.lane.peer_status(self.beginning.now())

@@ -200,6 +200,10 @@ impl Overload {
             Some("a link, leader or replica is missing or behind")
         } else if !cluster.nodes().all(Node::is_all_committed) {
             Some("a node has inputs in flight")
+        } else if cluster.nodes().any(Node::has_session_events) {
+            // Sessions run before the lane, so the owner of a queue that has missed a copy is
+            // disconnected in a later round than the one that applies the report (rule 11).
+            Some("a session has unhandled events")
         } else {
             None
         }
