@@ -133,6 +133,13 @@ impl QueueLevels {
 }
 
 fn share(bytes: u64, some: u64, all: u64) -> u64 {
+    // The usual cases avoid a slow 128-bit division.
+    if some == 0 {
+        return 0;
+    }
+    if some == all {
+        return bytes;
+    }
     (u128::from(bytes) * u128::from(some) / u128::from(all.max(1))) as u64
 }
 

@@ -102,19 +102,16 @@ impl HeadTimestamps {
 impl Shard {
     /// The queues that need [`crate::shard::input::Input::ReadHeads`] before [`Self::take_changes`]
     /// is called with the same arguments. The first call of a collection also retries some deferred
-    /// reads. `is_due` can postpone the first read of a backlog, whose queue then stays marked.
+    /// reads. `is_due` can postpone the first read in a slot, which then stays marked.
     #[must_use]
-    pub fn stale_heads(
-        &self,
-        from: u32,
-        max: usize,
-        is_due: impl Fn(QueueId) -> bool,
-    ) -> Vec<QueueId> {
+    pub fn stale_heads(&self, from: u32, max: usize, is_due: impl Fn(u32) -> bool) -> Vec<QueueId> {
         let heads = &self.leader.statistics.heads;
         let marked = self.slots.marked(from).take(max);
-        let queues = marked.filter_map(|at| Some(&self.slots.at(at)?.queue));
-        let stale = queues.filter(|it| heads.needs_read(it)).map(|it| it.id);
-        let stale = stale.filter(|id| heads.known.contains_key(id) || is_due(*id));
+        let stale = marked.filter_map(|at| {
+            let queue = &self.slots.at(at)?.queue;
+            let is_wanted = is_due(at) || heads.known.contains_key(&queue.id);
+            (is_wanted && heads.needs_read(queue)).then_some(queue.id)
+        });
         let retries = heads.deferred.iter().take(if from == 0 { max } else { 0 });
         retries.copied().chain(stale).collect()
     }

@@ -94,8 +94,15 @@ pub(super) struct RawStatistics {
 }
 
 impl Collector {
-    /// Takes the pending reports. Returns whether a session has more to report.
-    pub(super) fn drain(&mut self, broker: &Broker) -> bool {
+    /// Takes the pending reports, and adds all buffered counts.
+    pub(super) fn drain(&mut self, broker: &Broker) {
+        self.take_reports(broker);
+        let topology = Arc::clone(&broker.topology());
+        self.ledger.enter_buffered(&topology);
+    }
+
+    /// Returns whether a session has more to report.
+    fn take_reports(&mut self, broker: &Broker) -> bool {
         let topology = Arc::clone(&broker.topology());
         let now = events::now_millis() / 1000;
         self.ledger.now = now;
@@ -114,7 +121,6 @@ impl Collector {
                 self.loops.report(queue.id(), &client, now);
             }
         }
-        self.ledger.enter_buffered(&topology);
         is_partial
     }
 
@@ -134,7 +140,7 @@ impl Collector {
                 let ask = || some.iter().for_each(|mailbox| mailbox.request_report());
                 let inbox = &broker.statistics.inbox;
                 inbox.collect(some.len(), ask, ANSWER_TIMEOUT);
-                if !self.drain(broker) {
+                if !self.take_reports(broker) {
                     break;
                 }
                 some.retain(|mailbox| mailbox.is_changed());
@@ -284,8 +290,9 @@ impl Collector {
     /// has to be read, their timestamps appear in the next snapshot.
     fn read_heads(&self, broker: &Broker, (shard, queues): (ShardId, usize), from: u32) {
         let lane = broker.lane();
-        let had_messages = |id| self.led.levels.get(id).is_some_and(|it| it.messages() > 0);
-        let is_due = |id| queues <= EAGER_HEADS_MAX || had_messages(id);
+        let backlogs = self.led.backlogs(shard);
+        let is_due =
+            |at: u32| queues <= EAGER_HEADS_MAX || backlogs.get(at as usize) == Some(&true);
         let stale =
             lane.inspect(|it| Some(it.machine(shard)?.stale_heads(from, SLOTS_AT_ONCE, is_due)));
         for queues in stale.unwrap_or_default().chunks(HEADS_AT_ONCE) {

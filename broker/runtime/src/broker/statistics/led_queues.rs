@@ -30,6 +30,8 @@ pub(super) struct LedQueues {
     pub(super) sums: Sums,
     /// The queue in each slot of each shard. A shard reports a deleted queue only by its slot.
     slots: BTreeMap<ShardId, Vec<Slot>>,
+    /// Whether each slot had messages when it was last reported.
+    backlogs: BTreeMap<ShardId, Vec<bool>>,
     /// The slots whose queue has an unknown owner.
     unresolved: BTreeSet<(ShardId, u32)>,
     /// The names that the slots share.
@@ -69,14 +71,16 @@ pub(super) struct Sums {
 }
 
 impl LedQueues {
+    pub(super) fn backlogs(&self, shard: ShardId) -> &[bool] {
+        self.backlogs.get(&shard).map_or(&[], Vec::as_slice)
+    }
+
     /// Forgets all but the first `slots` slots of a shard.
     pub(super) fn truncate(&mut self, shard: ShardId, slots: u32) {
         let known = self.slots.get(&shard).map_or(0, Vec::len) as u32;
         (slots..known).for_each(|at| self.remove(shard, at));
-        if let Some(all) = self.slots.get_mut(&shard).filter(|_| slots < known) {
-            all.truncate(slots as usize);
-            all.shrink_to_fit();
-        }
+        truncate_slots(&mut self.slots, shard, slots);
+        truncate_slots(&mut self.backlogs, shard, slots);
     }
 
     /// `now` is in seconds since 1970.
@@ -94,6 +98,7 @@ impl LedQueues {
             self.remove(shard, at);
             self.remove_moved(levels.id);
         }
+        *slot_mut(&mut self.backlogs, shard, at) = levels.messages() > 0;
         let slot = slot_mut(&mut self.slots, shard, at);
         slot.queue = levels.id;
         self.levels.update(levels.id, |before| {
@@ -144,19 +149,31 @@ impl LedQueues {
         if slot.queue != QueueId(0)
             && let Some(levels) = self.levels.remove(slot.queue)
         {
+            *slot_mut(&mut self.backlogs, shard, at) = false;
             self.sums
                 .count(&levels, slot.vhost.as_deref(), u64::wrapping_sub);
         }
     }
 }
 
-fn slot_mut(all: &mut BTreeMap<ShardId, Vec<Slot>>, shard: ShardId, at: u32) -> &mut Slot {
+fn truncate_slots<T>(all: &mut BTreeMap<ShardId, Vec<T>>, shard: ShardId, len: u32) {
+    if let Some(slots) = all.get_mut(&shard).filter(|it| it.len() > len as usize) {
+        slots.truncate(len as usize);
+        slots.shrink_to_fit();
+    }
+}
+
+fn slot_mut<T: Clone + Default>(
+    all: &mut BTreeMap<ShardId, Vec<T>>,
+    shard: ShardId,
+    at: u32,
+) -> &mut T {
     let slots = all.entry(shard).or_default();
     let at = at as usize;
     if at >= slots.capacity() {
         slots.reserve_exact(at + 1 + at / 8 - slots.len());
     }
-    slots.resize(slots.len().max(at + 1), Slot::default());
+    slots.resize(slots.len().max(at + 1), T::default());
     &mut slots[at]
 }
 
@@ -241,7 +258,11 @@ fn update<K: Ord + Clone, V: Default + PartialEq>(
     key: &K,
     change: impl FnOnce(&mut V),
 ) {
-    let value = map.entry(key.clone()).or_default();
+    // Cloning a vhost's name would write to a counter that all threads share.
+    let value = match map.get_mut(key) {
+        Some(value) => value,
+        None => map.entry(key.clone()).or_default(),
+    };
     change(value);
     if *value == V::default() {
         map.remove(key);
@@ -285,6 +306,7 @@ mod tests {
             let totals = led.sums.totals();
             assert_eq!((led.levels.len(), totals.oldest), (queues, Some(oldest)));
             assert_eq!(totals.sum(Gauge::Ready), ready);
+            assert_eq!(led.backlogs(SHARD).iter().filter(|it| **it).count(), queues);
             assert_eq!(led.sums.vhosts["/"].ready, ready);
         }
         led.truncate(SHARD, 0);
@@ -305,6 +327,7 @@ mod tests {
             });
             let sums = [Gauge::Consumers, Gauge::Ready].map(|it| led.sums.totals().sum(it));
             assert_eq!((lookups.get(), sums), (expected, [2, ready]));
+            assert_eq!(led.backlogs(SHARD), [ready > 0]);
         }
         led.truncate(SHARD, 0);
         led.resolve(vhost);

@@ -21,6 +21,7 @@ use warren_protocol::ShortString;
 
 use super::QueueDiscards;
 use super::consumer_progress::stall_start;
+use super::delivery_buffer::{Deliveries, DeliveryBuffer};
 use super::history::{Figure, Pending, Series};
 use super::protocols::{ProtocolLabel, ProtocolTotals};
 use super::report::{
@@ -33,11 +34,6 @@ use super::table::Table;
 const TARGETS_MAX: usize = 32;
 /// Entries that are checked for a deleted queue per period.
 const SWEEP_MIN: usize = 256;
-/// The number of queues whose deliveries are sorted together.
-const BUFFERED_MAX: usize = 30_000;
-
-/// The counts of one channel for one queue.
-type Deliveries = (QueueId, ProtocolLabel, Traffic);
 
 /// The report that a session's task sends on request, and when it ends.
 #[derive(Debug)]
@@ -94,7 +90,7 @@ pub(super) struct Ledger {
     /// The messages that the node's clients have received from each queue.
     pub(super) queues: Table<Traffic>,
     /// The counts that wait for [`Self::enter_buffered`].
-    buffered: Vec<Deliveries>,
+    buffered: DeliveryBuffer,
     /// The id at which the search for deleted queues continues.
     sweep_from: u64,
     /// The messages that each queue has discarded while this node was its leader.
@@ -226,15 +222,15 @@ impl Ledger {
             all += &traffic;
             if later >= TARGETS_MAX {
                 // The channel's later queues would evict this one from its targets.
-                self.buffered.push((id, protocol, traffic));
-            } else if self.enter_deliveries(&(id, protocol, traffic), topology)
+                self.buffered.push(id, &(protocol, traffic));
+                if self.buffered.is_full() {
+                    self.enter_buffered(topology);
+                }
+            } else if self.enter_deliveries(id, &(protocol, traffic), topology)
                 && let Some((_, channel)) = &mut channel
             {
                 add_target(channel, None, id, &traffic);
             }
-        }
-        if self.buffered.len() >= BUFFERED_MAX {
-            self.enter_buffered(topology);
         }
         if all == Traffic::default() {
             return;
@@ -250,29 +246,27 @@ impl Ledger {
         }
     }
 
-    /// Completes the entered reports. The queues of different connections are interleaved, so
-    /// sorting them turns random accesses to the topology and the table into sequential ones.
+    /// Completes the entered reports.
     pub(super) fn enter_buffered(&mut self, topology: &Topology) {
-        let buffered = std::mem::take(&mut self.buffered);
-        let mut sorted = Vec::from_iter(buffered.iter().map(|it| (it.0, it)));
-        sorted.sort_unstable_by_key(|it| it.0);
-        for (_, deliveries) in sorted {
-            self.enter_deliveries(deliveries, topology);
+        let mut buffered = std::mem::take(&mut self.buffered);
+        for (id, deliveries) in buffered.sorted() {
+            self.enter_deliveries(id, deliveries, topology);
         }
     }
 
     /// Returns whether the queue exists.
     fn enter_deliveries(
         &mut self,
-        (id, protocol, traffic): &Deliveries,
+        id: QueueId,
+        (protocol, traffic): &Deliveries,
         topology: &Topology,
     ) -> bool {
-        let found = topology.queue(*id).map(|it| it.row.kind);
+        let found = topology.queue(id).map(|it| it.row.kind);
         let kind = found.unwrap_or(QueueKind::Classic) as usize;
         self.totals.delivered[kind] += traffic;
         self.totals.by_protocol[*protocol as usize].delivered[kind] += traffic;
         if found.is_some() {
-            self.queues.update(*id, |before| {
+            self.queues.update(id, |before| {
                 let mut sum = before.unwrap_or_default();
                 sum += traffic;
                 sum

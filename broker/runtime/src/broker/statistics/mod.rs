@@ -10,6 +10,7 @@ mod cache;
 mod collector;
 mod consumer_list;
 mod consumer_progress;
+mod delivery_buffer;
 mod deltas;
 mod discards;
 mod fresh;

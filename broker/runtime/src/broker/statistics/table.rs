@@ -20,7 +20,7 @@ use warren_broker_core::ids::{Holder, QueueId, SessionId};
 use warren_broker_core::shard::stats::{Attempts, QueueLevels};
 use warren_cluster_core::ids::ShardId;
 
-/// A larger page is split. A lookup reads half a page.
+/// A larger page is split. A random lookup reads half a page.
 const PAGE_BYTES_MAX: usize = 768;
 /// A smaller page joins the previous one.
 const PAGE_BYTES_MIN: usize = PAGE_BYTES_MAX / 4;
@@ -186,12 +186,31 @@ fn replace(page: &mut Vec<u8>, old: Range<usize>, row: &[u8]) {
     page[old.start..end].copy_from_slice(row);
 }
 
+/// The position of the last write. A search for a later id in the same page continues from it.
+#[derive(Clone, Copy, Debug, Default)]
+struct Cursor {
+    key: u64,
+    id: u64,
+    /// All rows before this offset in the page with `key` have an id below `id`.
+    offset: usize,
+}
+
+impl Cursor {
+    fn find(self, key: u64, page: &[u8], id: u64) -> Range<usize> {
+        let continues = self.key == key && self.id <= id;
+        let from = if continues { self.offset } else { 0 };
+        let found = find(&page[from..], id);
+        from + found.start..from + found.end
+    }
+}
+
 /// A queue whose metrics are all 0 has no row.
 #[derive(Clone, Debug, Default)]
 pub struct Table<T> {
     /// Each page has the ids from its key up to the next one. The first key is 0.
     pages: Arc<BTreeMap<u64, Arc<Vec<u8>>>>,
     len: usize,
+    cursor: Cursor,
     kind: PhantomData<T>,
 }
 
@@ -226,7 +245,9 @@ impl<T: TableValue + Clone + Default> Table<T> {
             Some((key, page)) => (*key, page),
             None => (0, pages.entry(0).or_default()),
         };
-        let old = find(page, id);
+        let old = self.cursor.find(key, page, id);
+        let offset = old.start;
+        self.cursor = Cursor { key, id, offset };
         let row = change(Row::first(&page[old.clone()]));
         if page[old.clone()] == *row {
             return;
@@ -240,6 +261,7 @@ impl<T: TableValue + Clone + Default> Table<T> {
 
     /// Merges a page that is too small into the previous one, and splits a page that is too large.
     fn rebalance(&mut self, key: u64) {
+        self.cursor = Cursor::default();
         let pages = Arc::make_mut(&mut self.pages);
         let small = pages
             .extract_if(key..=key, |_, it| it.len() < PAGE_BYTES_MIN)
@@ -262,8 +284,8 @@ impl<T: TableValue + Clone + Default> Table<T> {
     }
 
     pub fn get(&self, id: QueueId) -> Option<T> {
-        let (_, page) = self.pages.range(..=id.0).next_back()?;
-        Row::first(&page[find(page, id.0)]).map(Row::read)
+        let (key, page) = self.pages.range(..=id.0).next_back()?;
+        Row::first(&page[self.cursor.find(*key, page, id.0)]).map(Row::read)
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -476,6 +498,10 @@ mod tests {
                 let count = (id + 1) << (round * id % 40);
                 table.insert(QueueId(id), &Traffic::of(Count::Ack, count));
                 model.insert(id, count);
+                for near in id.saturating_sub(1)..id + 2 {
+                    let found = table.get(QueueId(near)).map(|it| it[Count::Ack]);
+                    assert_eq!(found, model.get(&near).copied());
+                }
             }
             table.sweep(&mut 5, usize::MAX, |id| id.0 < live);
             model.retain(|id, _| *id < live);
