@@ -96,7 +96,8 @@ pub(crate) struct NetworkConditions {
 pub(crate) struct Net {
     links: BTreeMap<(NodeId, NodeId), DirectedLink>,
     pub(crate) conditions: NetworkConditions,
-    /// This node's relayed packets are dropped, so that it cannot avoid a staged delay.
+    /// Relayed packets from this node and relayed effects to it are dropped, so that they cannot
+    /// avoid a staged delay.
     pub(crate) without_relays: Option<NodeId>,
     /// The time at which a message was last dropped.
     pub(crate) lost_at: u64,
@@ -306,8 +307,11 @@ impl Net {
         if let Some(Cue::DelayFromAck(_, micros)) = link.cue.take_if(|cue| cue.is_in(&envelope)) {
             link.slow_micros[class] = micros;
         }
+        // A leader that already uses a relay would send its deliveries around the delayed link.
+        let must_be_direct = self.without_relays == Some(from)
+            || (self.without_relays == Some(mail.to) && mail.class == TrafficClass::Effects);
         let is_staged_loss = matches!(link.cue, Some(Cue::LostUntilClaim(_)))
-            || (self.without_relays == Some(from) && peer_message::is_relayed(&envelope));
+            || (must_be_direct && peer_message::is_relayed(&envelope));
         if rng.permille(conditions.lost) || is_staged_loss {
             self.lost_at = now;
             return;
