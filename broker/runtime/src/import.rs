@@ -172,10 +172,11 @@ async fn plan_and_commit(
     broker: &Arc<Broker>,
     mut definitions: Arc<Definitions>,
     options: ImportOptions,
-    listener: &Listener,
+    listener: &mut Listener,
 ) -> Result<Outcome, ImportError> {
     let mut sessions = SessionsInUse::default();
     let mut first: Option<Outcome> = None;
+    let is_first_part = permit.is_some();
     for _ in 0..TRIES {
         // A later topology could lack a subscription whose client the search has not seen.
         let topology = Arc::clone(&broker.topology());
@@ -183,14 +184,18 @@ async fn plan_and_commit(
             sessions.mark(broker, &mut definitions).await;
         }
         let plan = planned(broker, topology, Arc::clone(&definitions), options).await?;
-        check_object_limits(broker, &plan)?;
+        // Later parts are checked in advance. The internal queues that earlier parts have created
+        // must not stop the restore halfway.
+        if is_first_part {
+            check_object_limits(broker, &plan)?;
+        }
         let begins = first.is_none();
         let outcome = first.get_or_insert_with(|| counted(&plan, options));
         outcome.blocked.clone_from(&plan.blocked);
         let mut later_notes = plan.notes.lines();
         later_notes.retain(|it| !outcome.notes.contains(it));
         let (entries, transactions) = (plan.entries, plan.transactions);
-        let has_listener = report_entries(entries, begins, listener).await;
+        let has_listener = report_entries(entries, begins, listener, LISTEN_WAIT).await;
         if permit.is_some() && !has_listener {
             return Err(ImportError::Unheard);
         }
@@ -293,7 +298,12 @@ fn link_notes(plan: &Plan, options: ImportOptions) -> Vec<String> {
 
 /// Sends the listener all changes of the first plan, or only the skipped objects of a later one.
 /// Returns false if the listener is gone.
-async fn report_entries(entries: Vec<Entry>, begins: bool, listener: &Listener) -> bool {
+async fn report_entries(
+    entries: Vec<Entry>,
+    begins: bool,
+    listener: &mut Listener,
+    wait: Duration,
+) -> bool {
     let is_reported = |entry: &Entry| match entry.action {
         Action::Same => false,
         Action::Conflict | Action::Unsupported => true,
@@ -305,8 +315,10 @@ async fn report_entries(entries: Vec<Entry>, begins: bool, listener: &Listener) 
         if some.is_empty() {
             return true;
         }
-        let told = timeout(LISTEN_WAIT, listener.send(Step::Entries(some))).await;
+        let told = timeout(wait, listener.send(Step::Entries(some))).await;
         if !matches!(told, Ok(Ok(()))) {
+            // A closed channel keeps each later part from waiting again.
+            *listener = mpsc::channel(1).0;
             return false;
         }
     }
@@ -391,5 +403,25 @@ impl InFlight<'_> {
             let _ = self.listener.try_send(Step::Progress { done, total });
         }
         Ok(!is_lost)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn listener_that_stops_reading_is_awaited_only_once() {
+        let entry = Entry {
+            kind: ObjectKind::User,
+            vhost: None,
+            name: "app".to_owned(),
+            action: Action::Create,
+            cause: String::new(),
+        };
+        let entries = vec![entry; ENTRIES_PER_REPORT + 1];
+        let (mut listener, _unread) = mpsc::channel(1);
+        assert!(!report_entries(entries, true, &mut listener, Duration::ZERO).await);
+        assert!(listener.is_closed());
     }
 }

@@ -83,6 +83,30 @@ async fn restore_in_parts_equals_the_ordinary_restore() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn restore_in_parts_completes_if_its_queues_fit_the_limit() {
+    let source = Node::start(|_| {}).await;
+    let queue = |id: u32| format!(r#"{{"vhost":"/","name":"mqtt-subscription-{id}qos1"}}"#);
+    let queues = Vec::from_iter((0..20).map(queue)).join(",");
+    let file = format!(r#"{{"queues":[{queues}]}}"#);
+    source
+        .import(file.as_bytes(), proto::ImportOptions::default())
+        .await
+        .expect("imports");
+    let name = create(&source).await.name;
+    for (limit, created) in [("19", None), ("20", Some(20))] {
+        let node = node_with_small_parts(|config| {
+            config.backup.folder = Some(source.data().join("backups"));
+            config.set("cluster_queue_limit", limit).expect("is valid");
+        })
+        .await;
+        let restored = restore(&node, &name, false).await;
+        assert_eq!(restored.ok().map(|it| it.result.created), created);
+        node.stop().await;
+    }
+    source.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn restore_in_parts_refuses_pruning_and_a_modified_file_before_any_change() {
     let node = node_with_small_parts(|_| {}).await;
     let name = create(&node).await.name;
@@ -103,6 +127,22 @@ async fn restore_in_parts_refuses_pruning_and_a_modified_file_before_any_change(
     assert_eq!(refused.expect_err("is corrupt").code(), Code::DataLoss);
     assert_eq!(node.version(), before);
     node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restore_in_parts_keeps_the_free_disk_limit() {
+    let source = Node::start(|_| {}).await;
+    let name = create(&source).await.name;
+    let node = node_with_small_parts(|config| {
+        config.backup.folder = Some(source.data().join("backups"));
+        config.disk_free_limit = 1 << 60;
+    })
+    .await;
+    let refused = restore(&node, &name, false).await.map(|_| ());
+    let status = refused.expect_err("is refused");
+    assert!(status.message().contains("too little free"), "{status}");
+    node.stop().await;
+    source.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

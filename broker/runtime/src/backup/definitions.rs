@@ -89,11 +89,13 @@ async fn read(
     let selection = selection.clone();
     let present = Arc::clone(&backups.broker.topology());
     let directory = backups.broker.config().data_dir.clone();
+    let segments = 4 * u64::from(backups.broker.config().storage.segment_bytes);
+    let spare = backups.broker.limits().disk_free.saturating_add(segments);
     let split = move || match is_one_part {
         true => file
             .first_part(&selection)
             .map(|it| (it, LaterParts::default())),
-        false => file.split(selection.vhost.as_deref(), &present, &directory),
+        false => file.split(selection.vhost.as_deref(), &present, &directory, spare),
     };
     let (first, later) = background::spawn(split).await??;
     Ok((info, first, later))

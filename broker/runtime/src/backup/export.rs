@@ -35,7 +35,7 @@ impl Backups {
             let collect = move || {
                 let mut bytes = Vec::<u8>::new();
                 let result = export(&broker, &topology, is_unlimited, &mut |it| {
-                    bytes.extend_from_slice(it)
+                    bytes.extend_from_slice(it);
                 });
                 (result, bytes)
             };

@@ -19,6 +19,7 @@ use warren_broker_core::topology::Topology;
 use super::manifest::Manifest;
 use super::scan::{LargeFile, Object, PartWriter, parse_part, unreadable};
 use super::{Backups, Error, Info, Selection};
+use crate::broker::alarms::disk_free;
 use crate::broker::random;
 use crate::import::{LaterParts, LoadPart};
 use crate::storage::OBJECT_BYTES_MAX;
@@ -146,15 +147,23 @@ impl LargeFile {
     }
 
     /// Returns the first part, and writes the later parts of one vhost or of all to `directory`.
+    /// It leaves `spare` bytes free there, because the shards need the same disk.
     pub(super) fn split(
         &self,
         vhost: Option<&str>,
         present: &Topology,
         directory: &Path,
+        spare: u64,
     ) -> Result<(Definitions, LaterParts), Error> {
         let failed = |cause: io::Error| Error::Temporary {
             directory: directory.display().to_string(),
             cause,
+        };
+        let mut room = disk_free(directory).map_err(failed)?.saturating_sub(spare);
+        let full = || {
+            failed(io::Error::other(
+                "they would leave too little free disk space",
+            ))
         };
         let mut writers = BTreeMap::<Part, PartWriter<BufWriter<File>>>::new();
         let mut later = LaterParts::default();
@@ -170,6 +179,9 @@ impl LargeFile {
             if fields.source.as_bytes().starts_with(SHARED_PREFIX) && part != Part::Groups {
                 groups.insert((fields.vhost.clone(), fields.source.clone()));
             }
+            room = room
+                .checked_sub(object.json.len() as u64 + 1)
+                .ok_or_else(full)?;
             let writer = match writers.entry(part) {
                 Entry::Occupied(entry) => entry.into_mut(),
                 Entry::Vacant(entry) => entry.insert(temporary(directory).map_err(failed)?),

@@ -31,6 +31,7 @@ pub(super) async fn commit_all(
     options: ImportOptions,
     listener: &Listener,
 ) -> Result<Outcome, ImportError> {
+    let listener = &mut listener.clone();
     if later.parts.is_empty() {
         return plan_and_commit(Some(permit), broker, first, options, listener).await;
     }
