@@ -89,8 +89,7 @@ async fn read(
     let selection = selection.clone();
     let present = Arc::clone(&backups.broker.topology());
     let directory = backups.broker.config().data_dir.clone();
-    let segments = 4 * u64::from(backups.broker.config().storage.segment_bytes);
-    let spare = backups.broker.limits().disk_free.saturating_add(segments);
+    let spare = backups.spare_disk_bytes();
     let split = move || match is_one_part {
         true => file
             .first_part(&selection)

@@ -10,6 +10,7 @@ use warren_broker_core::interchange::{Exported, Scope, parse};
 use warren_broker_core::topology::Topology;
 
 use super::manifest::{Hasher, Manifest};
+use super::scan::unreadable;
 use super::write::Draft;
 use super::{Backups, Error};
 use crate::background;
@@ -139,7 +140,7 @@ impl Check {
             self.start = [b"{".as_slice(), section, b"null".as_slice()].concat();
         }
         let parsed = parse(&file, None).and_then(|it| it.check().map(|()| it));
-        let parsed = parsed.map_err(|error| format!("definitions.json cannot be read: {error}"))?;
+        let parsed = parsed.map_err(unreadable)?;
         for contents in parsed.contents.values() {
             let mut names = contents.queues.keys().chain(contents.exchanges.keys());
             self.has_replaced_names |= names.any(|it| it.contains(char::REPLACEMENT_CHARACTER));

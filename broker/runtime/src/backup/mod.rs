@@ -49,6 +49,8 @@ use crate::storage::{self, BackupStore};
 const FAILED: &str = "warren_backup_failed_total";
 const LAST_SUCCESS: &str = "warren_backup_last_success_timestamp_seconds";
 const LAST_WITH_MESSAGES: &str = "warren_backup_messages_last_success_timestamp_seconds";
+/// The log of a node needs free segments in addition to its disk limit.
+const SPARE_SEGMENTS: u64 = 4;
 const DAY_MS: u64 = 24 * 3_600_000;
 const SCHEDULE: &str = "the schedule";
 const SCHEDULE_WAIT: Duration = Duration::from_secs(30);
@@ -156,6 +158,12 @@ impl Backups {
             allows_unencrypted,
             ..self.clone()
         }
+    }
+
+    /// The disk space that a backup or a restore must leave free for the node.
+    fn spare_disk_bytes(&self) -> u64 {
+        let segments = SPARE_SEGMENTS * u64::from(self.broker.config().storage.segment_bytes);
+        self.broker.limits().disk_free.saturating_add(segments)
     }
 
     /// A copy that reads smaller files in parts too, so that tests need no large backup.

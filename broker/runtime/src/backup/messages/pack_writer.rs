@@ -15,8 +15,6 @@ use crate::backup::{Backups, Error};
 const UPLOADED: &str = "warren_backup_uploaded_bytes_total";
 const PACK_BYTES: usize = 8 << 20;
 const UPLOADS_MAX: usize = 3;
-/// The log of a node needs free segments in addition to its disk limit.
-const SPARE_SEGMENTS: u64 = 4;
 
 pub(super) struct PackWriter {
     backups: Backups,
@@ -90,9 +88,7 @@ impl PackWriter {
 
     /// The directory may be on the data disk, where a backup must not cause a disk alarm.
     async fn check_space(&self, bytes: u64) -> Result<(), Error> {
-        let (broker, store) = (&self.backups.broker, self.backups.store());
-        let segments = SPARE_SEGMENTS * u64::from(broker.config().storage.segment_bytes);
-        let spare = broker.limits().disk_free.saturating_add(segments);
+        let (store, spare) = (self.backups.store(), self.backups.spare_disk_bytes());
         match store.free_bytes().await {
             Some(free) if free.saturating_sub(UPLOADS_MAX as u64 * bytes) < spare => {
                 Err(Error::Cluster(format!(
