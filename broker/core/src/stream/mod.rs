@@ -60,6 +60,9 @@ pub struct StreamSession {
     /// The start of a large frame.
     partial: Option<BytesMut>,
     publishers: BTreeMap<u8, Box<Publisher>>,
+    /// The named publishers that a metadata update has ended. Their frames that were in flight get
+    /// no publish errors, because the client would skip those messages when it resends the others.
+    interrupted: BTreeMap<u8, QueueId>,
     /// The number of entries that were taken from a `Publish` frame that had to wait.
     published_entries: usize,
     /// A `Publish` frame has arrived before the response to its named publisher's declaration.
@@ -90,6 +93,7 @@ impl StreamSession {
             current: Request::default(),
             partial: None,
             publishers: BTreeMap::new(),
+            interrupted: BTreeMap::new(),
             published_entries: 0,
             awaits_registration: false,
             scratch: None,

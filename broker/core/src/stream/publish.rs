@@ -1,7 +1,7 @@
 //! Publishers, their messages and their confirms.
 //!
 //! Invariants:
-//! - A named publisher gets no confirm after a refused batch (decision 0186).
+//! - A named publisher gets no confirm after a refused message (decision 0186).
 //! - Flow control applies within a frame, whose sub-batches can be far larger than the frame.
 
 use std::collections::VecDeque;
@@ -12,10 +12,10 @@ use warren_cluster_core::ids::Instant;
 use warren_protocol::stream::{Code, DecodeError, Entry, ServerFrame};
 
 use super::StreamSession;
-use super::requests::NAME_BYTES_MAX;
 use super::respond::{Request, Stop, count_error, pass, require};
 use crate::auth::access::{Access, Resource};
 use crate::client::{Client, Lifecycle as _, Need, PublisherInfo};
+use crate::definitions::limits::NAME_BYTES_MAX;
 use crate::dispatch::publish::ConfirmRun;
 use crate::endpoint::context::StepContext;
 use crate::endpoint::permissions::FoundQueue;
@@ -187,6 +187,7 @@ impl StreamSession {
             errored: 0,
             deletion: None,
         };
+        self.interrupted.remove(&id);
         self.publishers.insert(id, Box::new(publisher));
         self.channel.producer.wants_confirms = true;
         if name.is_empty() {
@@ -222,30 +223,48 @@ impl StreamSession {
         let mut entries = entries.skip(self.published_entries);
         while entries.len() > 0 {
             pass(!self.is_stalled())?;
-            if let Some((code, reason)) = self.publish_refusal(id, cx)? {
-                let client = &mut self.client;
-                let count = entries.len() as u64;
-                self.publishers
-                    .entry(id)
-                    .and_modify(|it| it.errored += count);
-                client
-                    .endpoint
-                    .count_rejected(Rejection::Invalid, count, &reason);
-                write_errors(id, entries.map(|it| it.0), code, client);
-                // After a higher id, a retry of these messages would be confirmed as a duplicate.
-                let named = self.publishers.get(&id).filter(|it| !it.name.is_empty());
-                if let Some(queue) = named
-                    .filter(|it| it.deletion.is_none())
-                    .map(|it| it.queue.id)
-                {
-                    self.end_stream(queue, cx);
-                }
+            let refusal = match self.publish_refusal(id, cx)? {
+                None => self.write_command(id, &mut entries, cx)?,
+                refusal => refusal,
+            };
+            if let Some(refusal) = refusal {
+                self.refuse_entries(id, entries.map(|it| it.0), &refusal, cx);
                 break;
             }
-            self.write_command(id, &mut entries, cx)?;
         }
         self.published_entries = 0;
         Ok(())
+    }
+
+    /// Refuses the rest of a frame. That ends a named publisher, because after a higher id, a retry
+    /// of a refused message would be confirmed as a duplicate.
+    #[cold]
+    fn refuse_entries(
+        &mut self,
+        id: u8,
+        ids: impl ExactSizeIterator<Item = u64>,
+        (code, reason): &(Code, String),
+        cx: &mut StepContext<'_, '_>,
+    ) {
+        let count = ids.len() as u64;
+        let stream = self.interrupted.get(&id);
+        if stream.is_some_and(|it| cx.env.topology.queue(*it).is_some()) {
+            self.client.endpoint.count_not_stored(count);
+        } else if count > 0 {
+            let endpoint = &mut self.client.endpoint;
+            endpoint.count_rejected(Rejection::Invalid, count, reason);
+            write_errors(id, ids, *code, &mut self.client);
+        }
+        let Some(publisher) = self.publishers.get_mut(&id) else {
+            return;
+        };
+        publisher.errored += count;
+        if !publisher.name.is_empty() && publisher.deletion.is_none() {
+            let queue = publisher.queue.id;
+            self.end_stream(queue, cx);
+            // Later frames need errors too, or the client would resend only their higher ids.
+            self.interrupted.remove(&id);
+        }
     }
 
     /// The error for the remaining entries of a frame, if there is one.
@@ -284,13 +303,14 @@ impl StreamSession {
             .map(|it| (Code::ACCESS_REFUSED, it.text)))
     }
 
-    /// Takes the next entries into one command.
+    /// Takes the next entries into one command. Returns the error for the remaining entries, if a
+    /// named publisher must not continue.
     fn write_command<'a>(
         &mut self,
         id: u8,
         entries: &mut impl Iterator<Item = Published<'a>>,
         cx: &mut StepContext<'_, '_>,
-    ) -> Result<(), Stop> {
+    ) -> Result<Option<(Code, String)>, Stop> {
         let publisher = self
             .publishers
             .get_mut(&id)
@@ -300,6 +320,7 @@ impl StreamSession {
         let scratch = self.scratch.get_or_insert_default();
         let size_max = client.endpoint.options.max_message_size;
         let mut sent = Sent::default();
+        let mut refusal = None;
         while scratch.command.bytes() < COMMAND_BYTES
             && !client.endpoint.is_over_quota(cx.now)
             && let Some(entry) = entries.next()
@@ -313,7 +334,11 @@ impl StreamSession {
                     .count_rejected(Rejection::Invalid, 1, &error.text);
                 publisher.errored += 1;
                 write_errors(id, [entry.0], Code::PRECONDITION_FAILED, client);
-                continue;
+                if publisher.name.is_empty() {
+                    continue;
+                }
+                refusal = Some((Code::PRECONDITION_FAILED, error.text));
+                break;
             }
             sent.messages += scratch.add(entry, &publisher.stream, size_max, |parts| {
                 producer.count_publish(b"", parts.body, 1);
@@ -331,7 +356,7 @@ impl StreamSession {
         if is_oversized {
             self.scratch = None;
         }
-        Ok(())
+        Ok(refusal)
     }
 
     /// Writes the confirms that are due, and completes the deletion of publishers.

@@ -10,15 +10,13 @@ use super::respond::{Request, Stop, pass, require};
 use super::{CHANNEL, StreamSession};
 use crate::auth::access::{Access, Resource};
 use crate::client::Need;
+use crate::definitions::limits::NAME_BYTES_MAX;
 use crate::endpoint::Endpoint;
 use crate::endpoint::consumer::stream::failure;
 use crate::endpoint::context::StepContext;
 use crate::endpoint::permissions::FoundQueue;
 use crate::ids::{QueueId, Token};
 use crate::shard::stream::{StreamAnswer, StreamRequest, Summary};
-
-/// The maximum length of the name of a producer or a consumer.
-pub(super) const NAME_BYTES_MAX: usize = 255;
 
 /// A request that waits for its shard.
 #[derive(Clone, Copy)]
@@ -86,7 +84,7 @@ impl StreamSession {
         let name = Bytes::copy_from_slice(name.as_bytes());
         let query = match request.key {
             key::QUERY_OFFSET => StreamRequest::QueryOffset(name),
-            // A producer chooses its ids from the answer, so no import may change it afterwards.
+            // Only a writer may renew a name, or use the whole table of names.
             key::QUERY_SEQUENCE if !name.is_empty() && self.may_write(stream, cx)? => {
                 StreamRequest::RaiseSequence { name, last: None }
             }
@@ -186,6 +184,7 @@ impl StreamSession {
         let code = Code::OK;
         match (request.key, answer) {
             (_, StreamAnswer::Gone) => self.respond(request, Code::NO_STREAM),
+            (_, StreamAnswer::TooManyProducers) => self.respond(request, Code::PRECONDITION_FAILED),
             (key::QUERY_OFFSET, &StreamAnswer::Number(Some(next @ 1..))) => {
                 let offset = next - 1;
                 self.send(&ServerFrame::Offset { id, code, offset });
@@ -223,9 +222,11 @@ impl StreamSession {
         let mut name = None;
         let publishers =
             Vec::from_iter(self.publishers.extract_if(.., |_, it| it.queue.id == queue));
-        for (_, publisher) in publishers {
+        for (id, publisher) in publishers {
             if let Some(request) = publisher.deletion {
                 self.respond(request, Code::OK);
+            } else if !publisher.name.is_empty() {
+                self.interrupted.insert(id, queue);
             }
             name = Some(publisher.stream);
         }

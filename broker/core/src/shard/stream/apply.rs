@@ -5,6 +5,7 @@ use warren_cluster_core::ids::{BodyLocation, Time};
 use warren_cluster_core::machine::{ApplyMeta, Context, Malformed};
 use warren_cluster_core::read::Reader;
 
+use super::PRODUCERS_MAX;
 use super::command::{OffsetChange, StreamCommand};
 use super::request::{Position, StreamAnswer};
 use crate::discards::Discard;
@@ -133,13 +134,17 @@ fn change_offset(
     let is_full = stream.offsets.len() >= OFFSETS_MAX;
     let (offset, answer) = match (change, stream.offsets.get_mut(name)) {
         (OffsetChange::Query, stored) => return StreamAnswer::Number(stored.copied()),
+        (OffsetChange::QuerySequence, _) if name.is_empty() => return StreamAnswer::Number(None),
+        // A producer may choose its ids from the answer, so no import may change it afterwards.
         (OffsetChange::QuerySequence, _) => {
-            return StreamAnswer::Number(stream.sequence(name).and_then(|it| it.last));
+            return add_producer(stream, (name, None), PRODUCERS_MAX / 2, time);
         }
-        (OffsetChange::RaiseSequence(last), _) => {
-            // A registered producer may have chosen low ids, which an imported id would drop.
-            let last = last.filter(|_| stream.sequence(name).is_none());
-            if !stream.raise_sequence(name, last, time) {
+        // A full table may have forgotten a name whose producer has chosen low ids.
+        (OffsetChange::RaiseSequence(last @ Some(_)), _) => {
+            return add_producer(stream, (name, last), PRODUCERS_MAX, time);
+        }
+        (OffsetChange::RaiseSequence(None), _) => {
+            if !stream.raise_sequence(name, None, time) {
                 return StreamAnswer::TooManyProducers;
             }
             return StreamAnswer::Number(stream.sequence(name).and_then(|it| it.last));
@@ -164,4 +169,48 @@ fn change_offset(
     };
     stream.offsets.insert(Bytes::copy_from_slice(name), offset);
     answer
+}
+
+/// Adds a name if the stream has fewer than `names_max`. A known name stays unchanged, because its
+/// producer may have chosen low ids, which an imported id would drop.
+fn add_producer(
+    stream: &mut Stream,
+    (name, last): (&[u8], Option<u64>),
+    names_max: usize,
+    time: Time,
+) -> StreamAnswer {
+    if let Some(known) = stream.sequence(name) {
+        return StreamAnswer::Number(known.last);
+    }
+    if stream.clients.as_ref().map_or(0, |it| it.producers.len()) >= names_max {
+        return StreamAnswer::TooManyProducers;
+    }
+    stream.raise_sequence(name, last, time);
+    StreamAnswer::Number(last)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shard::stream::PRODUCER_RETENTION_MILLIS;
+
+    #[test]
+    fn readers_fill_half_of_the_names_and_an_import_replaces_none() {
+        let mut stream = Stream::default();
+        let register = OffsetChange::RaiseSequence(None);
+        let import = OffsetChange::RaiseSequence(Some(9));
+        let mut accepts = |name: usize, change, millis| {
+            change_offset(&mut stream, &name.to_le_bytes(), change, Time(millis))
+                != StreamAnswer::TooManyProducers
+        };
+        for name in 0..PRODUCERS_MAX {
+            assert_eq!(
+                accepts(name, OffsetChange::QuerySequence, 0),
+                name < PRODUCERS_MAX / 2
+            );
+            assert!(accepts(name, register, 0));
+        }
+        assert!(!accepts(PRODUCERS_MAX, import, PRODUCER_RETENTION_MILLIS));
+        assert!(accepts(PRODUCERS_MAX, register, PRODUCER_RETENTION_MILLIS));
+    }
 }

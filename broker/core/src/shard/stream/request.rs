@@ -45,7 +45,8 @@ pub enum StreamRequest {
     /// Requests a stored offset. Answered by `Number`. This request and the following ones need
     /// cluster version 5.
     QueryOffset(Bytes),
-    /// Requests a producer's highest publishing id. Answered by `Number`.
+    /// Requests a producer's highest publishing id. A new name is registered, but only into the
+    /// first half of the table. Answered by `Number` or `TooManyProducers`.
     QuerySequence(Bytes),
     /// Registers a producer, with `last` as its highest id if it is new. Answered by `Number`
     /// or `TooManyProducers`.

@@ -35,8 +35,8 @@ fn only_a_named_publisher_has_its_duplicates_dropped() {
 }
 
 #[test]
-fn query_of_a_sequence_registers_the_name_only_for_a_writer() {
-    for (write, name, is_registered) in [("s", "p", true), ("s", "", false), ("x", "p", false)] {
+fn query_of_a_sequence_renews_the_name_only_for_a_writer() {
+    for (write, name, is_renewed) in [("s", "p", true), ("s", "", false), ("x", "p", false)] {
         let (mut node, _) = Node::start();
         node.world.user("ann", "s");
         let key = PermissionKey {
@@ -57,10 +57,7 @@ fn query_of_a_sequence_registers_the_name_only_for_a_writer() {
         };
         node.expect(client, &query, Code::OK);
         let mut requests = node.world.asked.iter();
-        assert_eq!(
-            requests.any(|it| it.contains("RaiseSequence")),
-            is_registered
-        );
+        assert_eq!(requests.any(|it| it.contains("RaiseSequence")), is_renewed);
     }
 }
 
@@ -77,9 +74,11 @@ fn retry_of_a_refused_batch_is_stored_although_a_later_batch_was_logged() {
     node.world.lane.refuse = false;
     node.world.release();
     assert_eq!(node.received(client), ["update s"]);
+    // After a publish error, the client would not resend this message.
+    assert_eq!(node.ask(client, &publish(&[(3, "c")])), NOTHING);
     node.expect(client, &declare("p"), Code::OK);
-    node.ask(client, &publish(&[(1, "a"), (2, "b")]));
-    assert_eq!(node.contents(), ["0: a b"]);
+    node.ask(client, &publish(&[(1, "a"), (2, "b"), (3, "c")]));
+    assert_eq!(node.contents(), ["0: a b c"]);
 }
 
 #[test]
@@ -196,4 +195,34 @@ fn named_publisher_cannot_skip_messages_that_a_permission_has_refused() {
     assert_eq!(after, ["update s"]);
     node.world.user("ann", "^s$");
     node.expect(client, &publish(&[(2, "b")]), Code::NO_PUBLISHER);
+}
+
+fn publisher_of_small_messages(name: &str) -> (Node, usize) {
+    let (mut node, _) = Node::start();
+    node.world.endpoint_options().max_message_size = 4;
+    let client = node.client("guest");
+    node.expect(client, &declare(name), Code::OK);
+    (node, client)
+}
+
+const WITH_OVERSIZED: [(u64, &str); 3] = [(1, "a"), (2, "large"), (3, "c")];
+
+#[test]
+fn named_publisher_cannot_skip_an_oversized_message() {
+    for messages in [&WITH_OVERSIZED[..2], &WITH_OVERSIZED[..]] {
+        let (mut node, client) = publisher_of_small_messages("p");
+        let after = node.expect(client, &publish(messages), Code::PRECONDITION_FAILED);
+        assert_eq!(after[messages.len() - 2..], ["update s"]);
+        node.expect(client, &publish(&[(4, "d")]), Code::NO_PUBLISHER);
+        node.expect(client, &declare("p"), Code::OK);
+        node.ask(client, &publish(&[(1, "a"), (2, "b"), (3, "c")]));
+        assert_eq!(node.contents(), ["0: a b c"]);
+    }
+}
+
+#[test]
+fn unnamed_publisher_continues_after_an_oversized_message() {
+    let (mut node, client) = publisher_of_small_messages("");
+    let after = node.expect(client, &publish(&WITH_OVERSIZED), Code::PRECONDITION_FAILED);
+    assert_eq!(after, ["confirm [1, 3]"]);
 }

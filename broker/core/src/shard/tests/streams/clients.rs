@@ -76,18 +76,23 @@ fn sequence_survives_a_checkpoint_and_consecutive_commands_share_a_block() {
 }
 
 #[test]
-fn imported_id_drops_no_message_of_a_registered_producer() {
-    let mut rig = rig(Retention::default());
+fn imported_id_drops_no_message_of_a_registered_or_queried_producer() {
     let register = |last| StreamRequest::RaiseSequence {
         name: Bytes::from("p"),
         last,
     };
-    stream_request(&mut rig, register(None));
-    for id in 0..2 {
-        stream_request(&mut rig, register(Some(875)));
-        append(&mut rig, &[&[id]]);
+    for first in [
+        register(None),
+        StreamRequest::QuerySequence(Bytes::from("p")),
+    ] {
+        let mut rig = rig(Retention::default());
+        assert_eq!(stream_request(&mut rig, first), StreamAnswer::Number(None));
+        for id in 0..2 {
+            stream_request(&mut rig, register(Some(875)));
+            append(&mut rig, &[&[id]]);
+        }
+        assert_eq!(read(&mut rig, Start::Offset(0), 2), [0, 1]);
     }
-    assert_eq!(read(&mut rig, Start::Offset(0), 2), [0, 1]);
 }
 
 #[test]
