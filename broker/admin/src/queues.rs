@@ -20,6 +20,7 @@ use warren_api::admin_v1 as proto;
 use warren_api::admin_v1::queues_server::Queues;
 use warren_runtime::audit::{self, Event};
 use warren_runtime::broker::Broker;
+use warren_runtime::broker::publishing_ids::ImportError;
 use warren_runtime::browse::{self, Browser};
 use warren_runtime::groups::blocked_by;
 use warren_runtime::grpc_status;
@@ -317,16 +318,17 @@ impl Queues for Service {
         let stream = stream.filter(|it| it.row.kind == QueueKind::Stream);
         let missing = || Status::not_found(Exception::no_such("stream", &name, &vhost).text);
         let stream = stream.ok_or_else(missing)?;
-        let ids = ids
-            .into_iter()
-            .map(|it| (it.producer.into(), it.id))
-            .collect();
-        let ids = self.broker.missing_publishing_ids(stream, ids).await;
-        let ids = ids.map_err(Status::unavailable)?;
-        let raised = self.broker.raise_publishing_ids(stream, &ids).await;
-        let imported = raised.map_err(|cause| match cause {
-            Broker::TOO_MANY_PRODUCERS => Status::resource_exhausted(cause),
-            _ => Status::failed_precondition(cause),
+        let ids = Vec::from_iter(ids.into_iter().map(|it| (it.producer.into(), it.id)));
+        let imported = self.broker.import_publishing_ids(stream, &ids).await;
+        let imported = imported.map_err(|error| {
+            let text = error.to_string();
+            match error {
+                ImportError::OldCluster => Status::failed_precondition(text),
+                ImportError::InvalidName => Status::invalid_argument(text),
+                ImportError::Unavailable => Status::unavailable(text),
+                ImportError::Deleted => Status::not_found(text),
+                ImportError::TooManyProducers => Status::resource_exhausted(text),
+            }
         })?;
         Ok(Response::new(proto::ImportPublishingIdsResponse {
             imported,

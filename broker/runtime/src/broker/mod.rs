@@ -37,7 +37,7 @@ pub mod logins;
 pub(crate) mod node_tasks;
 pub mod operations;
 pub(crate) mod packet_traces;
-mod publishing_ids;
+pub mod publishing_ids;
 pub mod quotas;
 mod resources;
 mod session_options;

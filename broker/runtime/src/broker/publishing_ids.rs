@@ -1,9 +1,8 @@
 //! Reads and imports the highest publishing id of each named producer of a stream.
 
-use std::collections::BTreeSet;
-
 use bytes::Bytes;
 use futures_util::future::join_all;
+use warren_broker_core::interchange::NAME_BYTES_MAX;
 use warren_broker_core::protocol::STREAM_PROTOCOL_SINCE;
 use warren_broker_core::shard::stream::{StreamAnswer, StreamRequest};
 use warren_broker_core::topology::Queue;
@@ -11,12 +10,22 @@ use warren_broker_core::topology::Queue;
 use super::Broker;
 
 const REQUESTS_MAX: usize = 64;
-const SILENT: &str = "the stream's leader does not respond; see `warren cluster status`";
+
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+pub enum ImportError {
+    #[error("publishing IDs need cluster version {STREAM_PROTOCOL_SINCE}; upgrade all nodes")]
+    OldCluster,
+    #[error("the name of a producer must have 1 to {NAME_BYTES_MAX} bytes")]
+    InvalidName,
+    #[error("the stream's leader does not respond; see `warren cluster status`")]
+    Unavailable,
+    #[error("the stream was deleted")]
+    Deleted,
+    #[error("the stream accepts no further producer names")]
+    TooManyProducers,
+}
 
 impl Broker {
-    /// The error of [`Self::raise_publishing_ids`] for a stream at its limit of names.
-    pub const TOO_MANY_PRODUCERS: &'static str = "the stream accepts no further producer names";
-
     /// `None` if the stream's leader does not respond.
     pub async fn publishing_ids(&self, stream: &Queue) -> Option<Vec<(Bytes, u64)>> {
         if self.topology().cluster_version() < STREAM_PROTOCOL_SINCE {
@@ -31,31 +40,21 @@ impl Broker {
         }
     }
 
-    /// Keeps the ids of the producers that have not published to the stream. Another producer may
-    /// have started again with low ids, and raising its id would drop its next messages.
-    pub async fn missing_publishing_ids(
-        &self,
-        stream: &Queue,
-        mut ids: Vec<(Bytes, u64)>,
-    ) -> Result<Vec<(Bytes, u64)>, &'static str> {
-        let known = self.publishing_ids(stream).await.ok_or(SILENT)?;
-        let known = BTreeSet::from_iter(known.into_iter().map(|it| it.0));
-        ids.retain(|it| !known.contains(&it.0));
-        Ok(ids)
-    }
-
     /// The stream must already have the messages with these ids, because it drops them afterwards.
-    /// Returns the number of ids that it has accepted. It skips a producer that has registered.
-    pub async fn raise_publishing_ids(
+    /// It skips the names that it knows. Returns the number of producers that now have their id.
+    pub async fn import_publishing_ids(
         &self,
         stream: &Queue,
         ids: &[(Bytes, u64)],
-    ) -> Result<u64, &'static str> {
+    ) -> Result<u64, ImportError> {
         if self.topology().cluster_version() < STREAM_PROTOCOL_SINCE {
-            return Err("publishing IDs need cluster version 5; upgrade all nodes");
+            return Err(ImportError::OldCluster);
         }
-        if ids.iter().any(|it| !(1..=255).contains(&it.0.len())) {
-            return Err("the name of a producer must have 1 to 255 bytes");
+        if ids
+            .iter()
+            .any(|it| !(1..=NAME_BYTES_MAX).contains(&it.0.len()))
+        {
+            return Err(ImportError::InvalidName);
         }
         let mut accepted = 0;
         for some in ids.chunks(REQUESTS_MAX) {
@@ -68,10 +67,10 @@ impl Broker {
             }));
             let answers = join_all(requests).await;
             for (answer, (_, id)) in answers.into_iter().zip(some) {
-                match answer.ok_or(SILENT)? {
+                match answer.ok_or(ImportError::Unavailable)? {
                     StreamAnswer::Number(last) => accepted += u64::from(last == Some(*id)),
-                    StreamAnswer::Gone => return Err("the stream was deleted"),
-                    _ => return Err(Self::TOO_MANY_PRODUCERS),
+                    StreamAnswer::Gone => return Err(ImportError::Deleted),
+                    _ => return Err(ImportError::TooManyProducers),
                 }
             }
         }

@@ -3,7 +3,7 @@
 //! The messages of a stream take the same path as those of a queue. A message's id is its offset
 //! plus one, and its time of storage takes the place of the expiry.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -141,24 +141,28 @@ pub(super) async fn restore_producers(
     broker: &Broker,
     saved: &SavedQueue,
     stream: &Queue,
-) -> Result<Option<&'static str>, Error> {
+) -> Result<Option<String>, Error> {
     let ids = Vec::from_iter(
         saved
             .producers
             .iter()
             .map(|it| (Bytes::copy_from_slice(&it.name), it.id)),
     );
-    let missing = match broker.missing_publishing_ids(stream, ids).await {
-        Ok(missing) if !missing.is_empty() => missing,
-        other => return Ok(other.err()),
-    };
-    if summary(broker, stream)
-        .await?
-        .is_some_and(|it| is_shifted(saved, &it))
-    {
-        return Ok(Some(
-            "the stream has other messages or lacks some, so it accepts repeated messages again",
-        ));
+    let summary = summary(broker, stream).await?;
+    if summary.is_none_or(|it| !is_shifted(saved, &it)) {
+        let imported = broker.import_publishing_ids(stream, &ids).await;
+        return Ok(imported.err().map(|it| it.to_string()));
     }
-    Ok(broker.raise_publishing_ids(stream, &missing).await.err())
+    // A repeated restore has nothing to report if the stream has only grown since the first one.
+    let known = broker
+        .publishing_ids(stream)
+        .await
+        .ok_or_else(|| silent(stream))?;
+    let known = BTreeSet::from_iter(known.into_iter().map(|it| it.0));
+    let cause =
+        "the stream has other messages or lacks some, so it accepts repeated messages again";
+    Ok(ids
+        .iter()
+        .any(|it| !known.contains(&it.0))
+        .then(|| cause.to_owned()))
 }
