@@ -73,7 +73,8 @@ public final class Streams {
 
     // The first ten of these messages are duplicates.
     publish(orders, 10, 40);
-    // The client rejoins each partition in any order, so one member may get all of them.
+    // The client rejoins each partition in any order, so one member may get all of them, as in
+    // RabbitMQ (decision 0187).
     share(invoices, Set.of(1, 2));
     read("orders", 10, 40).close();
     first.close();
