@@ -15,6 +15,7 @@ use warren_broker_core::ids::SessionId;
 use warren_broker_core::mqtt::MqttSession;
 use warren_broker_core::protocol::Protocol;
 use warren_broker_core::stomp::StompSession;
+use warren_broker_core::stream::StreamSession;
 use warren_cluster_core::ids::{self, Instant, NodeId, Now, Time};
 use warren_cluster_core::inbox::Input;
 use warren_cluster_core::lane;
@@ -23,12 +24,14 @@ use warren_fuzz::bytes_up_to;
 use warren_protocol::mqtt::Version;
 use warren_protocol::{FrameKind, Method, frame, limits};
 use warren_sim::node::{Node, Options, Phase};
+use warren_sim::rng::Rng;
 use warren_sim::trace::Trace;
 
 mod amqp10_frames;
 mod methods;
 mod mqtt_packets;
 mod stomp_frames;
+mod stream_frames;
 
 /// Enough rounds, 20 ms apart, for a healthy node to become idle.
 const ROUNDS_MAX: usize = 2_000;
@@ -98,6 +101,11 @@ impl World {
             let open = |client| Box::new(StompSession::new(client, Arc::default())) as _;
             self.node
                 .open_client(self.now, self.connected, self.protocol, open)
+        } else if self.protocol == Protocol::Stream {
+            stream_frames::handshake(&mut out);
+            let open = |client| Box::new(StreamSession::new(client, Arc::default())) as _;
+            self.node
+                .open_client(self.now, self.connected, self.protocol, open)
         } else if self.protocol == Protocol::Amqp10 {
             amqp10_frames::handshake(&mut out);
             self.node.open_client(
@@ -136,6 +144,10 @@ impl World {
         }
         if self.protocol == Protocol::Amqp10 {
             amqp10_frames::answer(heard, &mut answers);
+            return self.node.receive(*id, &answers);
+        }
+        if self.protocol == Protocol::Stream {
+            stream_frames::answer(heard, &mut answers);
             return self.node.receive(*id, &answers);
         }
         while let Some((frame, used)) =
@@ -211,6 +223,7 @@ impl World {
             Protocol::Mqtt => mqtt_packets::any(version, choices, out),
             Protocol::Amqp10 => amqp10_frames::any(choices, out),
             Protocol::Stomp => stomp_frames::any(choices, out),
+            Protocol::Stream => stream_frames::any(choices, out),
             _ => methods::any(choices, out),
         };
         match choices.below(32) {
@@ -345,4 +358,20 @@ fn mqtt_sessions() {
     bolero::check!()
         .with_generator(bytes_up_to(4000))
         .for_each(|bytes: &Vec<u8>| run(Protocol::Mqtt, bytes));
+}
+
+#[test]
+fn stream_sessions() {
+    bolero::check!()
+        .with_generator(bytes_up_to(4000))
+        .for_each(|bytes: &Vec<u8>| run(Protocol::Stream, bytes));
+}
+
+#[test]
+fn stream_sessions_with_fixed_seeds() {
+    for seed in 0..16 {
+        let mut rng = Rng::new(seed);
+        let bytes = Vec::from_iter((0..3000).map(|_| rng.between(0, 255) as u8));
+        run(Protocol::Stream, &bytes);
+    }
 }

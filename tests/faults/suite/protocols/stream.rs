@@ -182,7 +182,7 @@ impl Client {
         self.socket.write(&out)
     }
 
-    fn call(&mut self, request: &ClientFrame<'_>) -> Result<()> {
+    pub(crate) fn call(&mut self, request: &ClientFrame<'_>) -> Result<()> {
         self.send(request)?;
         let (code, _) = self.wait(|it| it.response.take())?;
         ensure!(code == Code::OK, "{request:?} got {code:?}");

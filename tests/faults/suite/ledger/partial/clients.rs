@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 use warren_protocol::mqtt::{Properties, QoS, Will};
+use warren_protocol::stream::{ClientFrame, Entry, OffsetSpec};
 
 use super::super::clients::{Consumer, Endpoint, Publisher, Verdict};
 use super::super::cluster::Cluster;
@@ -13,12 +14,15 @@ use super::protocols::{Protocol, Subscription};
 use super::watch::{Progress, Watched};
 use super::{MEMORY_BYTES, provider};
 use crate::protocols::mqtt::{self, Login};
+use crate::protocols::stream;
+use crate::system::eventually;
 
 const PROBE_PERIOD: Duration = Duration::from_millis(400);
 /// One of this many messages of a probe is published through a new connection.
 const VISIT_PERIOD: u64 = 6;
 const FLOOD_BODY_BYTES: usize = 120 << 10;
 const FLOOD_BATCH: u64 = 16;
+const STALLED_SUBSCRIPTIONS: u8 = 16;
 /// Their retries alone arrive faster than a node's 64 concurrent requests finish.
 const DEVICES: u32 = 400;
 
@@ -192,6 +196,43 @@ pub(super) fn flood(endpoint: Endpoint, node: usize, topic: &'static str) -> Wat
         }
         Ok(())
     })
+}
+
+/// Connects a stream client that gives credit for more than its node has memory for, and then never
+/// reads. Its subscriptions share one stream, which saves disk space.
+pub(super) fn stalled_stream_reader(cluster: &Cluster<'_>, node: usize) -> Result<stream::Client> {
+    let name = "stalled-stream";
+    let queue = json!({ "durable": true, "arguments": { "x-queue-type": "stream" } });
+    cluster.request("PUT", &format!("queues/%2F/{name}"), &queue)?;
+    let endpoint = cluster.endpoint(node)?;
+    let mut client =
+        eventually(|| stream::Client::publisher(endpoint.address("stream")?, name, ""))?;
+    let body = vec![0; FLOOD_BODY_BYTES];
+    let message = stream::message(&body);
+    let bytes = MEMORY_BYTES * 5 / 4 / u64::from(STALLED_SUBSCRIPTIONS);
+    for id in 0..bytes / FLOOD_BODY_BYTES as u64 {
+        let mut is_confirmed = false;
+        let entries = vec![(id, Entry::Message(&message))];
+        client.publish_entries(entries, &mut |_, it| is_confirmed = it)?;
+        ensure!(is_confirmed, "the publish was refused");
+    }
+    for subscription in 0..STALLED_SUBSCRIPTIONS {
+        client.call(&ClientFrame::Subscribe {
+            id: 1,
+            subscription,
+            stream: name,
+            start: OffsetSpec::First,
+            credit: 0,
+            properties: Vec::new(),
+        })?;
+    }
+    for subscription in 0..STALLED_SUBSCRIPTIONS {
+        client.send(&ClientFrame::Credit {
+            subscription,
+            credit: 10_000,
+        })?;
+    }
+    Ok(client)
 }
 
 /// Starts devices that retry until the slow identity provider has admitted them.

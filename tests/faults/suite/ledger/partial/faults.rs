@@ -12,6 +12,7 @@ use super::plan::{Fault, Plan};
 use super::protocols::Subscription;
 use super::{MEMORY_BYTES, NODES, clients};
 use crate::cluster::net::{self, Net};
+use crate::protocols::stream;
 use crate::system::eventually;
 use crate::{admin, alarms, http};
 
@@ -31,6 +32,7 @@ pub(super) struct Faults<'a, 'b> {
     audience: Audience,
     active: Vec<Fault>,
     stalled: Option<Box<dyn Consumer>>,
+    stalled_reader: Option<stream::Client>,
     /// How often a node can have been declared down.
     failures: u64,
 }
@@ -41,6 +43,7 @@ impl<'a, 'b> Faults<'a, 'b> {
         cluster: &'a mut Cluster<'b>,
         net: &'a Net,
         audience: Audience,
+        stalled_reader: Option<stream::Client>,
     ) -> Self {
         Self {
             plan,
@@ -49,6 +52,7 @@ impl<'a, 'b> Faults<'a, 'b> {
             audience,
             active: Vec::new(),
             stalled: None,
+            stalled_reader,
             failures: 0,
         }
     }
@@ -244,7 +248,10 @@ impl<'a, 'b> Faults<'a, 'b> {
                         "set_vm_memory_high_watermark absolute {MEMORY_BYTES}"
                     ))?;
                 }
-                Fault::StalledSubscriber => self.stalled = None,
+                Fault::StalledSubscriber => {
+                    self.stalled = None;
+                    drop(self.stalled_reader.take());
+                }
                 Fault::Pauses | Fault::Crashes | Fault::SlowProvider => {}
             }
         }

@@ -19,7 +19,7 @@ use tokio::runtime::Runtime;
 
 use self::audience::Audience;
 use self::faults::Faults;
-use self::plan::Plan;
+use self::plan::{Fault, Plan};
 use self::tenant::NoisyTenant;
 use super::cluster::Cluster;
 use super::run::Run;
@@ -60,10 +60,13 @@ fn run(context: &Context, runtime: &Runtime, number: u64) -> Result<()> {
     let result = run.begin(NODES).and_then(|()| {
         run.round_under_load("the faults", |run| {
             let audience = Audience::start(&run.home, &plan, &mut seed, is_after_0_4)?;
+            let reader = (is_after_0_4 && plan.faults.contains(&Fault::StalledSubscriber))
+                .then(|| clients::stalled_stream_reader(&run.home, plan.peer))
+                .transpose()?;
             let tenant = is_after_0_4
                 .then(|| NoisyTenant::start(&run.home, runtime))
                 .transpose()?;
-            let disruption = Faults::new(plan, &mut run.home, &net, audience).run()?;
+            let disruption = Faults::new(plan, &mut run.home, &net, audience, reader).run()?;
             if let Some(tenant) = tenant {
                 tenant.finish(&run.home, runtime)?;
             }
