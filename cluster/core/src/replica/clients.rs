@@ -174,7 +174,7 @@ impl<M: Machine> LocalClient<M> {
             window_scale: 1,
             sender: Sender::default(),
             receiver: Receiver::default(),
-            ack_delay: AckDelay::default(),
+            ack_delay: AckDelay::for_effects(),
         }
     }
 

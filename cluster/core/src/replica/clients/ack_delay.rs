@@ -4,8 +4,8 @@
 //! them would double the writes and wake-ups of both nodes.
 //!
 //! Invariants:
-//! - A busy channel acknowledges once per period.
-//! - A quiet channel's acknowledgement leaves with the node's next control message or heartbeat.
+//! - A busy channel of inputs acknowledges once per period, because batches can wait for that.
+//! - Other acknowledgements leave with the node's next control message or heartbeat.
 //! - An acknowledgement does not wait once it would free an eighth of the sender's window.
 
 use crate::ids::Instant;
@@ -14,12 +14,15 @@ use crate::replica::Window;
 /// The length of a period. All channels of a node have the same periods, so their delayed
 /// acknowledgements share one step.
 const PERIOD_MICROS: u64 = 10_000;
+/// The period for effects. Its end wakes the lane, and only frees a little of the leader's memory.
+const EFFECTS_PERIOD_MICROS: u64 = 100_000;
 /// The sender's window divided by this number may wait for an acknowledgement.
 const WINDOW_PARTS: usize = 8;
 
 /// Decides when the receiving end of a channel acknowledges.
 #[derive(Debug, Default)]
 pub(super) struct AckDelay {
+    is_for_effects: bool,
     /// The end of the period in which the last acknowledgement was sent.
     until: Instant,
     /// The items that have arrived since the last acknowledgement that left immediately.
@@ -27,6 +30,13 @@ pub(super) struct AckDelay {
 }
 
 impl AckDelay {
+    pub(super) fn for_effects() -> Self {
+        Self {
+            is_for_effects: true,
+            ..Self::default()
+        }
+    }
+
     /// Counts an item of this size that contains `count` inputs or effects.
     pub(super) fn received(&mut self, bytes: usize, count: usize) {
         self.unacked.bytes += bytes;
@@ -49,9 +59,12 @@ impl AckDelay {
 
     /// Records an acknowledgement, and returns whether it must leave immediately.
     pub(super) fn send(&mut self, is_urgent: bool, window: Window, now: Instant) -> bool {
-        let is_busy = now.0 < self.until.0 + PERIOD_MICROS;
+        let (period, is_busy) = match self.is_for_effects {
+            true => (EFFECTS_PERIOD_MICROS, false),
+            false => (PERIOD_MICROS, now.0 < self.until.0 + PERIOD_MICROS),
+        };
         let is_immediate = is_urgent || is_busy || !self.frees_little(window);
-        self.until = Instant(now.0 - now.0 % PERIOD_MICROS + PERIOD_MICROS);
+        self.until = Instant(now.0 - now.0 % period + period);
         if is_immediate {
             self.unacked = Window::default();
         }
