@@ -412,6 +412,7 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
         !matches!(
             input,
             Input::Claim(_)
+                | Input::Annotate(_)
                 | Input::Settle(_)
                 | Input::SettleBarrier { .. }
                 | Input::Credit { .. }

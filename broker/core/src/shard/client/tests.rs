@@ -299,3 +299,18 @@ fn no_old_message_id_is_claimed_or_settled_after_a_recovery() {
         );
     }
 }
+
+/// The node's other acknowledgements and credit would wait behind it.
+#[test]
+fn annotation_of_a_delivered_message_does_not_wait_for_offered_entries() {
+    let (_, Input::Attach(attach)) = attached(false, true) else {
+        panic!("the leader gets the consumer");
+    };
+    let input = Input::Annotate(Box::new(crate::shard::input::Annotate {
+        queue: attach.queue,
+        holder: attach.holder,
+        message: MessageId(1),
+        headers: Bytes::new(),
+    }));
+    assert!(!QueueClient::observes_batches(&input));
+}
