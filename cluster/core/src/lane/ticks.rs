@@ -167,6 +167,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             tick.run(replica, fitness, &mut self.dirty);
         }
         self.tick_queues(&mut tick, fitness, now);
+        Replica::trim_batch_references(&mut self.queues, now.mono);
         self.review_reads();
         self.scale_windows();
         self.request_check(outputs);
@@ -183,7 +184,6 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let (peers, row_sync) = (&self.peers, &self.row_sync);
         let is_down = |node| peers.is_down(node, row_sync.last_received_at(node), now.mono);
         for (replica, emitted) in self.queues.iter_mut().zip(&mut self.emitted) {
-            replica.trim_batch_references(now.mono);
             if replica.is_unused() {
                 continue;
             }

@@ -26,6 +26,9 @@ const ENTRY_BYTES_MIN: usize = 512;
 /// An outcome can overtake its append, so answered batches are kept too, within these limits.
 const KEPT_BYTES_MAX: usize = 16 << 20;
 const KEPT_MILLIS: u64 = 5_000;
+/// The limit for the answered batches of all shards. A node with a stalled or full disk gets the
+/// outcomes of all its batches, but no appends.
+const NODE_BYTES_MAX: usize = 64 << 20;
 /// The capacity that an empty list of batches keeps.
 const SLOTS_KEPT: usize = 16;
 
@@ -86,10 +89,10 @@ impl BatchReferences {
 
     /// Enforces the limits. The batches from `unanswered` on stay, because they share their memory
     /// with the origin.
-    fn trim(&mut self, unanswered: Option<BatchId>, now: Instant) {
+    fn trim(&mut self, unanswered: Option<BatchId>, bytes_max: usize, now: Instant) {
         while let Some(&(id, since, _)) = self.kept.front()
             && unanswered.is_none_or(|first| id.0 != first.0 || id < first)
-            && (self.kept_bytes > KEPT_BYTES_MAX || since.plus_millis(KEPT_MILLIS) <= now)
+            && (self.kept_bytes > bytes_max || since.plus_millis(KEPT_MILLIS) <= now)
         {
             self.take(id);
         }
@@ -136,7 +139,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
     pub(super) fn keep_forwarded(&mut self, data: &Bytes, now: Instant) {
         if data.len() >= ENTRY_BYTES_MIN && self.is_here() && !self.shard().is_rows() {
             self.batch_references.keep(data, now);
-            self.trim_batch_references(now);
+            self.trim_own_references(KEPT_BYTES_MAX, now);
         }
     }
 
@@ -154,12 +157,25 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         }
     }
 
-    /// Runs at every tick. A follower that lags gets whole entries, because it may have restarted.
-    pub(crate) fn trim_batch_references(&mut self, now: Instant) {
+    /// Enforces the limits for all replicas of a node. Runs at every tick.
+    pub(crate) fn trim_batch_references(replicas: &mut [Self], now: Instant) {
+        let answered = |it: &Self| {
+            it.batch_references
+                .kept_bytes
+                .saturating_sub(it.origin.bytes())
+        };
+        let fits = replicas.iter().map(answered).sum::<usize>() <= NODE_BYTES_MAX;
+        for replica in replicas {
+            replica.trim_own_references(if fits { KEPT_BYTES_MAX } else { 0 }, now);
+        }
+    }
+
+    /// A follower that lags gets whole entries, because it may have restarted.
+    fn trim_own_references(&mut self, bytes_max: usize, now: Instant) {
         let (applied, _) = self.applied();
         let references = &mut self.batch_references;
         references.senders.retain(|index, _| *index > applied);
-        references.trim(self.origin.position(), now);
+        references.trim(self.origin.position(), bytes_max, now);
     }
 
     /// Replaces the entries that the receiver of an outgoing message already has.
@@ -238,13 +254,35 @@ mod tests {
     }
 
     #[test]
+    fn answered_batches_of_all_shards_share_one_limit() {
+        let mut data = vec![0; KEPT_BYTES_MAX];
+        let start = entry(1, 0).data;
+        data[..start.len()].copy_from_slice(&start);
+        let data = Bytes::from(data);
+        let fitting = NODE_BYTES_MAX / KEPT_BYTES_MAX;
+        for (shards, expected) in [(fitting, NODE_BYTES_MAX), (fitting + 1, 0)] {
+            let mut replicas = Vec::from_iter((0..shards).map(|_| crate::testing::replica()));
+            for replica in &mut replicas {
+                replica.batch_references.keep(&data, Instant(0));
+            }
+            Replica::trim_batch_references(&mut replicas, Instant(0));
+            let kept = replicas.iter().map(|it| it.batch_references.kept_bytes);
+            assert_eq!(kept.sum::<usize>(), expected);
+        }
+    }
+
+    #[test]
     fn batch_is_kept_until_its_append_arrives_or_it_is_answered_and_old() {
         let mut follower = BatchReferences::default();
         for seq in [1, 2, 1, 2] {
             follower.keep(&entry(seq, 0).data, Instant(0));
         }
         for (millis, count) in [(KEPT_MILLIS - 1, 2), (KEPT_MILLIS, 1)] {
-            follower.trim(Some((ORIGIN, Seq(2))), Instant(0).plus_millis(millis));
+            follower.trim(
+                Some((ORIGIN, Seq(2))),
+                KEPT_BYTES_MAX,
+                Instant(0).plus_millis(millis),
+            );
             assert_eq!(follower.kept.len(), count);
         }
         assert!(follower.restore(&mut entry(2, 0)));
