@@ -363,7 +363,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         self.sync_rows(now, outputs);
         let round = self.heartbeats.take_round();
         let first = outputs.mail.len();
-        self.store.group_appends(!self.peers.is_empty(), now.mono);
+        self.store.group_appends(now.mono);
         self.store.mail.take(round, &mut outputs.mail);
         self.routes.dispatch(round, &mut outputs.mail, first);
         if let Some(relays) = self.routes.take_relays() {
@@ -386,7 +386,6 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             self.repairs.deadline(),
             self.large_entries.deadline(),
             self.store.chunks.deadline(),
-            self.store.append_groups.deadline(),
         ];
         deadlines.into_iter().flatten().min()
     }

@@ -9,8 +9,6 @@ pub struct Limits {
     pub channel_window_items: usize,
     /// The largest factor by which windows grow for a distant peer.
     pub window_scale_max: usize,
-    /// Appends leave once per sync while at least this many Raft readies wait for the disk.
-    pub append_group_readies: usize,
     /// Bytes of definitions in one Raft append. They are far slower to apply than messages, so
     /// their window is smaller.
     pub definitions_append_bytes: usize,
@@ -40,7 +38,6 @@ impl Default for Limits {
             channel_window_bytes: 2 << 20,
             channel_window_items: 512,
             window_scale_max: 16,
-            append_group_readies: 4,
             definitions_append_bytes: 64 << 10,
             step_inputs: 1024,
             step_input_bytes: 4 << 20,

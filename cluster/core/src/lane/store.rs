@@ -32,7 +32,7 @@ pub(super) struct SharedResources {
     pub(super) chunks: ChunkWindow,
     /// Whether all nodes can read commit offers.
     pub(super) offers_commits: bool,
-    pub(super) append_groups: AppendGroups,
+    append_groups: AppendGroups,
     /// Whether all nodes can read several effects from one message.
     pub(super) packs_effects: bool,
     /// Whether all nodes can read several inputs from one message.
@@ -161,11 +161,10 @@ impl SharedResources {
         });
     }
 
-    /// Decides whether the appends of this step wait for the next sync.
-    pub(super) fn group_appends(&mut self, has_peers: bool, now: Instant) {
+    /// Decides whether the spare appends wait for the end of a sync.
+    pub(super) fn group_appends(&mut self, now: Instant) {
         let oldest = self.awaited.front().map(|it| it.position);
-        let is_busy = has_peers && self.awaited.len() >= self.limits.append_group_readies;
-        self.mail.holds_appends = self.append_groups.end_step(oldest, is_busy, now);
+        self.mail.holds_appends = self.append_groups.end_step(oldest, now);
     }
 
     /// Whether one of the shard's readies waits for the disk.

@@ -88,7 +88,7 @@ pub struct Mail {
     /// heartbeats.
     waiting: BTreeMap<NodeId, Waiting>,
     full: Vec<Envelope>,
-    /// Small envelopes that have only appends of queue shards stay open for a later step.
+    /// Small envelopes that have only spare appends stay open for a later step.
     pub(crate) holds_appends: bool,
     /// The nodes whose open envelope on the data connection has other messages.
     urgent_data: Vec<NodeId>,
@@ -103,10 +103,24 @@ impl Mail {
             return;
         }
         let class = peer_message.class();
-        let is_append = matches!(peer_message, PeerMessage::Raft(_)) && !shard.is_rows();
-        if class == TrafficClass::Data && !is_append && !self.urgent_data.contains(&to) {
+        if class == TrafficClass::Data && !self.urgent_data.contains(&to) {
             self.urgent_data.push(to);
         }
+        self.encode(to, class, shard, peer_message);
+    }
+
+    /// Queues an append of a queue shard that no confirm waits for.
+    pub(crate) fn send_spare(&mut self, to: NodeId, shard: ShardId, append: &PeerMessage) {
+        self.encode(to, TrafficClass::Data, shard, append);
+    }
+
+    fn encode(
+        &mut self,
+        to: NodeId,
+        class: TrafficClass,
+        shard: ShardId,
+        peer_message: &PeerMessage,
+    ) {
         let mut body = std::mem::take(&mut self.body);
         self.add(to, class, |parts| {
             peer_message.encode(shard, &mut body, parts);
@@ -360,7 +374,10 @@ mod tests {
             (false, 2, &append, Some(2)),
         ] {
             mail.holds_appends = holds;
-            mail.send(NodeId(2), ShardId(shard), message);
+            match shard > 0 && *message == append {
+                true => mail.send_spare(NodeId(2), ShardId(shard), message),
+                false => mail.send(NodeId(2), ShardId(shard), message),
+            }
             let mut envelopes = Vec::new();
             mail.take(HeartbeatRound::None, &mut envelopes);
             let counts = envelopes

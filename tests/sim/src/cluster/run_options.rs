@@ -187,7 +187,6 @@ impl RunOptions {
             step_queues: any(rng, &[1, 2, 8]),
             definitions_append_bytes: 1 << 10,
             large_install_bytes: 1,
-            append_group_readies: 1,
             ..self.lane.limits
         };
         let session = Arc::get_mut(&mut self.session).expect("the options are not shared yet");
