@@ -80,6 +80,8 @@ impl Rotation {
     }
 
     /// Adds a consumer behind the others of its priority.
+    // Not inlined, because its caller runs for each settle and usually returns before this call.
+    #[inline(never)]
     pub(super) fn push(&mut self, priority: i32, slot: u32) {
         match self {
             Self::Empty => *self = Self::One { priority, slot },

@@ -48,10 +48,11 @@ impl Delivery {
         }
         self.held -= u64::from(count);
         self.holders.release_messages(slot, count);
-        self.leave(slot, queue.id, sessions);
-        let state = self.holders.state(slot);
-        let is_idle = state.is_some_and(|it| it.held == 0 && it.consumer.is_some());
-        count > 0 && is_idle && self.ready(queue) > 0
+        let Some(state) = self.holders.state(slot).filter(|it| it.consumer.is_some()) else {
+            self.leave(slot, queue.id, sessions);
+            return false;
+        };
+        count > 0 && state.held == 0 && self.ready(queue) > 0
     }
 
     /// Removes a holder and requeues its messages, as failed deliveries if `failed` is set. Returns
@@ -159,18 +160,16 @@ impl Delivery {
 
     /// Marks the holder's messages in `ids` for removal. Returns their number.
     fn mark_settled(&mut self, slot: u32, ids: std::ops::RangeInclusive<u64>) -> u32 {
+        if self.has_groups() {
+            self.acknowledge_in_groups(slot, ids.clone());
+        }
         let mut count = 0;
         let settles = &mut self.settles;
-        let extras = self.extras.allocated_mut();
-        let mut groups = extras.and_then(|it| it.groups.as_deref_mut());
         self.checked_out.for_range(ids, |id, entry| {
             if entry.state == State::Held(slot) {
                 entry.state = State::Leaving;
                 count += 1;
                 add_to_runs(settles, id);
-                if let Some(groups) = &mut groups {
-                    groups.acknowledged(id);
-                }
             }
         });
         self.leaving += u64::from(count);

@@ -15,6 +15,8 @@ mod schedule;
 mod slab;
 mod sorted_list;
 
+use std::ops::RangeInclusive;
+
 use warren_cluster_core::broken;
 use warren_cluster_core::ids::Time;
 use warren_cluster_core::machine::Bodies;
@@ -119,15 +121,6 @@ impl Groups {
         if blocks && reason == Some(DeathReason::MaxLength) {
             let round = self.drops.filter(|it| queue.messages.get(it.0).is_some());
             self.drops = Some((round.map_or(id, |it| it.0), id));
-        }
-    }
-
-    /// Records an acknowledgement whose command is still to be committed.
-    pub(super) fn acknowledged(&mut self, id: u64) {
-        if broken!("group_released_before_commit") {
-            self.removed(id);
-        } else if self.settings.batch_size > 1 {
-            self.schedule.acknowledge(id);
         }
     }
 
@@ -285,6 +278,25 @@ impl Delivery {
             && let Some(member) = groups.member(id, queue)
         {
             groups.schedule.add(member);
+        }
+    }
+
+    /// Records a holder's acknowledgements, whose command is still to be committed.
+    // A separate pass keeps the loop of a plain queue small enough to be inlined.
+    #[inline(never)]
+    pub(super) fn acknowledge_in_groups(&mut self, slot: u32, ids: RangeInclusive<u64>) {
+        let releases = broken!("group_released_before_commit");
+        if let Some(groups) = &mut self.extras.groups
+            && (groups.settings.batch_size > 1 || releases)
+        {
+            self.checked_out.for_range(ids, |id, entry| {
+                if entry.state == State::Held(slot) {
+                    match releases {
+                        true => groups.removed(id),
+                        false => groups.schedule.acknowledge(id),
+                    }
+                }
+            });
         }
     }
 
