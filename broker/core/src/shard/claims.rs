@@ -5,7 +5,7 @@
 //! - Until the barrier is passed, the leader delivers, answers and decides nothing. It only creates
 //!   queues and sets their options.
 //! - A claimed message stays with the claiming holder and is not delivered to another one.
-//! - An unclaimed message that precedes a claimed one was delivered before, and is requeued.
+//! - An unclaimed message that precedes a claimed one is delivered as a redelivery.
 //! - Holders are restored and removed over several steps, because a node can have a million.
 //!   A claim that arrives once that has begun is [`late`].
 

@@ -149,7 +149,7 @@ impl Shard {
                 && let Some(slot) = self.slots.at_mut(at)
                 && let Some(delivery) = &mut slot.delivery
             {
-                delivery.claim_late(holding.holder, &holding.held);
+                delivery.claim_late(holding.holder, &holding.held, &slot.queue);
                 delivery.remove_if_unused(holding.holder, queue, &mut self.leader.sessions);
                 self.leader.serve_restored(at, slot);
             }

@@ -12,6 +12,10 @@ use crate::shard::queue::Queue;
 use super::checked_out::{CheckedOut, State};
 use super::{Delivery, Sessions};
 
+/// The maximum number of a queue's unclaimed messages that a new leader requeues. If there are
+/// more, they all stay ready, because groups may have let a claimed message overtake millions.
+const REQUEUED_MAX: u64 = 65_536;
+
 impl Delivery {
     /// Adds a holder of the previous leader, with its settings if it is a consumer.
     pub(crate) fn restore_holder(
@@ -38,7 +42,7 @@ impl Delivery {
     }
 
     /// Applies the collected claims. Claimed messages that the queue still has become
-    /// unacknowledged. Unclaimed messages before them were delivered too, and are requeued.
+    /// unacknowledged. Unclaimed messages before them are requeued, or stay ready.
     pub(crate) fn settle_claims(&mut self, queue: &Queue, sessions: &mut Sessions) {
         let Some(extras) = self.extras.allocated_mut() else {
             return;
@@ -55,8 +59,7 @@ impl Delivery {
         );
         self.forget_bytes();
         let newest = newest.min(queue.next.saturating_sub(1));
-        // A queue keeps its messages' keys after its groups are removed.
-        if queue.has_levels || self.has_groups() || queue.group_keys().is_some() {
+        if queue.has_levels || self.has_groups() || has_many_unclaimed(newest, &claimed, queue) {
             self.restore_only_claimed(newest, &claimed, queue);
         } else {
             self.restore_in_order(newest, &claimed, queue);
@@ -118,7 +121,7 @@ impl Delivery {
     }
 
     /// Applies a late claim. The holder gets back the messages that no other holder has by now.
-    pub(crate) fn claim_late(&mut self, holder: Holder, held: &[(u64, u64)]) {
+    pub(crate) fn claim_late(&mut self, holder: Holder, held: &[(u64, u64)], queue: &Queue) {
         let Some(slot) = self.holders.find(holder) else {
             return;
         };
@@ -127,6 +130,7 @@ impl Delivery {
             groups.claimed();
         }
         for (first, last) in held {
+            self.hold_overtaken(slot, (*first, *last), queue);
             let mut taken = Vec::new();
             self.checked_out.for_range(*first..=*last, |id, entry| {
                 if matches!(entry.state, State::Requeued | State::AwaitingRetry) {
@@ -145,6 +149,21 @@ impl Delivery {
         }
     }
 
+    /// Gives a holder the messages of its run that have stayed ready because of [`REQUEUED_MAX`].
+    fn hold_overtaken(&mut self, slot: u32, (first, last): (u64, u64), queue: &Queue) {
+        if self.seen <= self.cursor || queue.has_levels || self.has_groups() {
+            return;
+        }
+        for (id, message) in queue.messages.range(first..=last.min(self.seen - 1)) {
+            if self.checked_out.get(id).is_none() && self.is_ready(id, message, queue) {
+                let entry = CheckedOut::new(State::Held(slot), message.delivery_count);
+                self.checked_out.insert(id, entry, 0);
+                self.held += 1;
+                self.holders.hold_message(slot);
+            }
+        }
+    }
+
     /// Removes the holder if it is no consumer and has no messages or requests.
     pub(crate) fn remove_if_unused(
         &mut self,
@@ -156,6 +175,19 @@ impl Delivery {
             self.leave(slot, queue, sessions);
         }
     }
+}
+
+/// Whether the messages up to `newest` outnumber the claimed ids by more than [`REQUEUED_MAX`].
+fn has_many_unclaimed(newest: u64, claimed: &BTreeMap<u64, (u64, u32)>, queue: &Queue) -> bool {
+    let runs = claimed.range(..=newest);
+    let ids: u64 = runs.map(|(first, run)| run.0.min(newest) - first + 1).sum();
+    let most = ids + REQUEUED_MAX;
+    queue.messages.len() > most
+        && queue
+            .messages
+            .range(0..=newest)
+            .nth(most as usize)
+            .is_some()
 }
 
 /// Adds a holder's run. A node that was declared down may not know it, and claim messages that

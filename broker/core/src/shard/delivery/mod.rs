@@ -166,6 +166,11 @@ impl Delivery {
         self.held
     }
 
+    #[cfg(test)]
+    pub(crate) fn checked_out_count(&self) -> u64 {
+        self.checked_out.len()
+    }
+
     pub(crate) fn consumers(&self) -> u32 {
         self.holders.consumers()
     }

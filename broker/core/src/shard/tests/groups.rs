@@ -372,6 +372,18 @@ fn claim_far_ahead_of_a_backlog_holds_after_the_groups_are_removed() {
 }
 
 #[test]
+fn claim_far_ahead_of_a_backlog_without_keys_does_not_check_out_that_backlog() {
+    let mut rig = queue_with(&QueueOptions::default(), &"-".repeat(66_001));
+    fail_over(&mut rig, vec![claimed(1, 1, &[66_001])]);
+    rig.commit();
+    let slot = rig.shard.slots.get(QUEUE).expect("declared");
+    let delivery = slot.delivery.as_ref().expect("it has a consumer");
+    assert_eq!(delivery.checked_out_count(), 1);
+    attach(&mut rig, 2, 2);
+    assert_eq!(delivered(&mut rig), [1, 2]);
+}
+
+#[test]
 fn late_claim_on_a_plain_queue_gets_back_any_number_of_messages() {
     let mut rig = queue_with(&QueueOptions::default(), &"-".repeat(66_001));
     attach(&mut rig, 1, 0);
