@@ -463,6 +463,11 @@ impl Machine for Shard {
             }
             if let Some(delivery) = &mut slot.delivery {
                 delivery.release_quarantined(id..=id);
+                let discarded = delivery.regroup_repaired(id, &slot.queue);
+                if discarded.is_some() {
+                    self.retired.push_groups(discarded);
+                    self.leader.timers.index_groups(slot);
+                }
             }
         }
     }

@@ -94,7 +94,7 @@ impl Delivery {
         if !self.is_sorted(queue) {
             return Some(serve.now.wall);
         }
-        let now = serve.now.wall.0;
+        let now = self.expiry_time(serve.now.wall).0;
         let mut next = NEVER;
         let mut expired = Runs::default();
         let (by_rank, is_quorum) = (queue.has_levels, queue.is_quorum());
@@ -132,6 +132,10 @@ impl Delivery {
                 (run.0..=run.1).for_each(|id| self.end_retry_delay(id));
             }
             self.evict(queue, run, Some(DeathReason::Expired), serve, bodies);
+        }
+        if next > now {
+            // The timer must not spin while expiry is paused.
+            next = next.max(serve.now.wall.0 + 1);
         }
         (next != NEVER).then_some(Time(next))
     }
@@ -214,7 +218,10 @@ impl Delivery {
 
     /// Whether the message at the head has expired and is not exempt.
     pub(super) fn has_expired(&self, head: &Head<'_>, now: Time) -> bool {
-        let expiry = head.message.expiry().filter(|expiry| *expiry <= now);
+        let expiry = head
+            .message
+            .expiry()
+            .filter(|it| *it <= now && *it <= self.expiry_time(now));
         expiry.is_some_and(|expiry| head.requeued || !self.is_exempt(head.id, expiry))
     }
 
@@ -289,6 +296,9 @@ impl Delivery {
                 (false, true) => drop(self.checked_out.remove(id)),
                 (false, false) => {}
             }
+        }
+        if self.has_groups() && reason == Some(DeathReason::Expired) {
+            self.pause_expiry(queue, serve.now.wall);
         }
         if let Some(reason) = death {
             self.extras.deaths.add(reason, (first, last));

@@ -386,6 +386,9 @@ impl Delivery {
             || self.serve_consumers(queue, serve, &mut parking, context);
         if !waits {
             self.end_ttl_exemption(queue);
+            if self.has_groups() {
+                self.resume_expiry(queue);
+            }
         }
         if !self.holders.extras.drains.is_empty() {
             let waits = waits || self.awaits_group_release(queue);

@@ -253,6 +253,19 @@ fn corrupt_message_blocks_its_group_until_it_is_repaired() {
 }
 
 #[test]
+fn message_with_an_unreadable_key_joins_its_group_when_it_is_repaired() {
+    let mut rig = queue_with(&QueueOptions::default(), "aaa");
+    rig.lose(QUEUE, 2);
+    rig.create(QUEUE, &ordered());
+    attach(&mut rig, 1, 0);
+    assert_eq!(delivered(&mut rig), [1]);
+    rig.repair(QUEUE, 2);
+    assert!(delivered(&mut rig).is_empty());
+    settle(&mut rig, 1, 1, Verdict::Ack);
+    assert_eq!(delivered(&mut rig), [2]);
+}
+
+#[test]
 fn get_skips_a_held_group_and_waits_for_an_acknowledged_one() {
     let mut rig = queue_with(&ordered(), "aa");
     let get = |rig: &mut Rig| {

@@ -7,8 +7,8 @@
 //! - Nothing is delivered until the schedule knows all taken messages.
 //! - Ready messages enter the schedule in the order of their ids, so it can deliver while it is
 //!   being built.
-//! - A settled, dropped or purged message blocks its ordered group until its removal is applied.
-//!   Only the group's owner continues after an acknowledgement (rule 25).
+//! - A settled, expired, dropped or purged message blocks its ordered group until its removal is
+//!   applied. Only the group's owner continues after an acknowledgement (rule 25).
 
 mod batches;
 mod schedule;
@@ -25,13 +25,14 @@ use super::Delivery;
 use super::checked_out::State;
 use super::eviction::Head;
 use super::quarantine::QUARANTINE;
+use super::run_set::RunSet;
 use crate::definitions::grouping::Grouping;
 use crate::ids::MessageId;
 use crate::shard::group_report::{Blocker, GroupLevels, GroupReport, GroupStatus};
-use crate::shard::queue::Queue;
 use crate::shard::queue::blocks::Blocks;
 use crate::shard::queue::dead::DeathReason;
 use crate::shard::queue::group_keys::GroupKey;
+use crate::shard::queue::{EXPIRED_ON_ARRIVAL, Queue};
 use schedule::{Member, Sample, Schedule};
 
 /// The number of messages that one call adds to the schedule.
@@ -42,6 +43,8 @@ const FETCHED_MESSAGES_MAX: u64 = 100_000;
 const FETCHED_BYTES_MAX: u64 = 256 << 20;
 /// It also stops at this part of a length limit, which leaves room for the messages in flight.
 const FETCHED_PART_OF_LIMIT: u64 = 10;
+/// The longest pause of expiry, so that slow commits cannot disable a TTL.
+const EXPIRY_PAUSE_MILLIS_MAX: u64 = 1000;
 
 /// The leader's state of a queue with groups.
 #[derive(Debug)]
@@ -54,8 +57,12 @@ pub(crate) struct Groups {
     ready_from: Option<u64>,
     /// The keys that this leader has read, because their messages are older than the settings.
     read_keys: Blocks<GroupKey>,
-    /// The first and the latest message that `drop-head` has selected in its current round.
+    /// The messages whose keys this leader could not read, because they are corrupt.
+    unreadable: RunSet,
+    /// The first and the latest message of the current round of `drop-head` and expiry.
     drops: Option<(u64, u64)>,
+    /// See [`Delivery::expiry_time`].
+    expiry_paused_at: Option<Time>,
     /// Indexing waits for the disk.
     pub(super) is_reading: bool,
 }
@@ -68,7 +75,9 @@ impl Groups {
             taken_from: Some(0),
             ready_from: Some(0),
             read_keys: Blocks::default(),
+            unreadable: RunSet::NONE,
             drops: None,
+            expiry_paused_at: None,
             is_reading: false,
         }
     }
@@ -109,16 +118,14 @@ impl Groups {
     }
 
     /// Records that an undelivered message is being removed through the log. If a crash loses that
-    /// command, the next leader delivers the message, unless it has expired or is settled.
+    /// command, the next leader delivers the message, even an expired one if its clock is behind.
     pub(super) fn dropped(&mut self, id: u64, queue: &Queue, reason: Option<DeathReason>) {
         let blocks = self.settings.mode.is_ordered()
-            && reason != Some(DeathReason::Expired)
-            && queue
-                .messages
-                .get(id)
-                .is_some_and(|it| !it.place.is_settled());
+            && queue.messages.get(id).is_some_and(|it| {
+                !it.place.is_settled() && it.expiry() != Some(EXPIRED_ON_ARRIVAL)
+            });
         self.evicted(id, queue, blocks);
-        if blocks && reason == Some(DeathReason::MaxLength) {
+        if blocks && matches!(reason, Some(DeathReason::MaxLength | DeathReason::Expired)) {
             let round = self.drops.filter(|it| queue.messages.get(it.0).is_some());
             self.drops = Some((round.map_or(id, |it| it.0), id));
         }
@@ -179,6 +186,9 @@ impl Groups {
             return None;
         } else {
             // The body is corrupt, so the message will be quarantined.
+            if !self.unreadable.contains(id) {
+                self.unreadable.insert(id);
+            }
             GroupKey::NONE
         };
         self.read_keys.insert(id, key, 0);
@@ -237,17 +247,54 @@ impl Delivery {
                 || self.open_drops(queue).is_some())
     }
 
-    /// The first message of the current round of `drop-head`, unless all of the round is applied.
+    /// The first message of the current round of drops, unless all of the round is applied.
     fn open_drops(&self, queue: &Queue) -> Option<u64> {
         let (first, latest) = self.groups()?.drops?;
         queue.messages.get(latest).map(|_| first)
     }
 
-    /// Whether `drop-head` must wait for the rest of its round, which ends with its first commit.
+    /// Whether evictions must wait for the rest of their round, which ends with its first commit.
     /// Otherwise a full queue would always have a drop in flight, and never unblock its groups.
     pub(crate) fn pauses_drops(&self, queue: &Queue) -> bool {
         let first = self.open_drops(queue);
         first.is_some_and(|id| queue.messages.get(id).is_none()) && self.has_demand()
+    }
+
+    /// The time up to which messages have expired. It does not advance while a consumer waits for
+    /// the commit of an expiry. Otherwise a busy group's next message would expire during each
+    /// commit, and the group would never deliver.
+    pub(super) fn expiry_time(&self, now: Time) -> Time {
+        let paused_at = self.groups().and_then(|it| it.expiry_paused_at);
+        let is_recent = |time: &Time| *time <= now && now.0 - time.0 <= EXPIRY_PAUSE_MILLIS_MAX;
+        paused_at
+            .filter(|it| is_recent(it) && self.has_demand())
+            .unwrap_or(now)
+    }
+
+    /// Records that messages have expired, which may have blocked their groups.
+    pub(super) fn pause_expiry(&mut self, queue: &Queue, now: Time) {
+        let is_awaited = self.open_drops(queue).is_some() && self.has_demand();
+        let paused_at = is_awaited.then(|| self.expiry_time(now));
+        if let Some(groups) = self.groups_mut() {
+            groups.expiry_paused_at = paused_at;
+        }
+    }
+
+    /// Ends the pause if the removals are applied. The consumers must have been served since then.
+    pub(super) fn resume_expiry(&mut self, queue: &Queue) {
+        if self.open_drops(queue).is_none()
+            && let Some(groups) = self.groups_mut()
+        {
+            groups.expiry_paused_at = None;
+        }
+    }
+
+    /// Restarts the groups if a repair has made a key readable. Returns the discarded state.
+    pub(crate) fn regroup_repaired(&mut self, id: u64, queue: &Queue) -> Option<Box<Groups>> {
+        if !self.groups()?.unreadable.contains(id) {
+            return None;
+        }
+        self.restart_groups(queue)
     }
 
     /// Restarts the groups if the queue's settings have changed. Returns the discarded state.
