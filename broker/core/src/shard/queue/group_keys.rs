@@ -142,7 +142,11 @@ impl Queue {
     #[inline(never)]
     fn remove_group_keys(&mut self, ids: RangeInclusive<u64>) {
         let keys = &mut self.group_keys_or_default().keys;
-        keys.remove_range(ids, |_, _| true);
+        if ids.start() == ids.end() {
+            keys.remove(*ids.start());
+        } else {
+            keys.remove_range(ids, |_, _| true);
+        }
         if keys.len() == 0 {
             self.change_extras(|extras| extras.group_keys = None);
         }

@@ -34,6 +34,9 @@ const POSITION: u64 = (1 << POSITION_BITS) - 1;
 /// Marks the position of a requeued group in a queue that delivers its oldest message first. Such
 /// groups get only every second turn, because a poison message would otherwise get all of them.
 const RETRY: u64 = 1 << (POSITION_BITS - 1);
+/// Marks the ticket that a blocked group of a fair queue took at its delivery. Taking it at the
+/// acknowledgement would shuffle the groups in each round, which scatters reads and settles.
+const RESERVED: u64 = 1 << (POSITION_BITS - 2);
 
 /// A message, with the hash of its group and the rank of its priority.
 #[derive(Clone, Copy, Debug)]
@@ -49,7 +52,7 @@ struct Subqueue {
     key: u64,
     /// The ids of the ready messages, each packed with its rank.
     list: SortedList,
-    /// The subqueue's key in `turns`, or 0.
+    /// The subqueue's key in `turns`, a [`RESERVED`] ticket, or 0.
     turn: u64,
     ready: u32,
     taken: u32,
@@ -115,7 +118,9 @@ pub(super) struct Schedule {
     taken: Blocks<Taken>,
     /// The size classes and slots of the large subqueues.
     large: BTreeSet<(u32, u32)>,
-    /// The number of subqueues with each number of ready messages above 1. A queue of n messages
+    /// The number of small subqueues with each positive number of ready messages.
+    small_sizes: [u32; LARGE as usize],
+    /// The number of large subqueues with each number of ready messages. A queue of n messages
     /// has fewer than the square root of 2n different sizes.
     sizes: BTreeMap<u32, u32>,
     /// The subqueue whose batch the current consumer is receiving.
@@ -151,6 +156,7 @@ impl Schedule {
             was_retry_last: false,
             taken: Blocks::default(),
             large: BTreeSet::new(),
+            small_sizes: [0; LARGE as usize],
             sizes: BTreeMap::new(),
             batch: None,
         }
@@ -286,8 +292,16 @@ impl Schedule {
     pub(super) fn upcoming(&self) -> Vec<u64> {
         let each = UPCOMING_MAX.div_ceil(self.turns.len().max(1));
         let slots = self.batch.iter().chain(self.turns.values());
-        let entries = slots.flat_map(|slot| self.subqueues[*slot].list.iter().take(each));
-        let mut ids: Vec<u64> = entries.take(UPCOMING_MAX).map(|it| unpack(it).0).collect();
+        let mut ids = Vec::new();
+        for slot in slots {
+            let list = &self.subqueues[*slot].list;
+            match each.min(UPCOMING_MAX - ids.len()) {
+                0 => break,
+                // With many groups, an iterator for each would cost more than the rest.
+                1 => ids.extend(list.first().map(|it| unpack(it).0)),
+                count => ids.extend(list.iter().take(count).map(|it| unpack(it).0)),
+            }
+        }
         ids.sort_unstable();
         ids
     }
@@ -305,7 +319,8 @@ impl Schedule {
     /// The ready messages of the largest subqueue.
     pub(super) fn largest_size(&self) -> u64 {
         let largest = self.sizes.keys().next_back().copied();
-        largest.unwrap_or_else(|| self.with_ready.min(1)).into()
+        let small = || (1..LARGE).rfind(|it| self.small_sizes[*it as usize] > 0);
+        largest.or_else(small).map_or(0, u64::from)
     }
 
     /// The subqueues with the most ready messages, each with its next message. Among more than
@@ -421,7 +436,9 @@ impl Schedule {
             self.subqueues[slot].taken += 1;
         }
         if !broken!("group_keeps_turn") {
-            self.set_turn(slot, 0);
+            self.tickets += 1;
+            let ticket = RESERVED | self.tickets;
+            self.set_turn(slot, if self.mode.is_fair() { ticket } else { 0 });
         }
         self.update(slot);
     }
@@ -441,10 +458,14 @@ impl Schedule {
         let before = std::mem::replace(&mut self.subqueues[slot].ready, ready);
         self.with_ready += u32::from(ready > 0);
         self.with_ready -= u32::from(before > 0);
-        if ready > 1 {
+        if ready < LARGE {
+            self.small_sizes[ready as usize] += u32::from(ready > 0);
+        } else {
             *self.sizes.entry(ready).or_default() += 1;
         }
-        if let Entry::Occupied(mut count) = self.sizes.entry(before) {
+        if before < LARGE {
+            self.small_sizes[before as usize] -= u32::from(before > 0);
+        } else if let Entry::Occupied(mut count) = self.sizes.entry(before) {
             *count.get_mut() -= 1;
             if *count.get() == 0 {
                 count.remove();
@@ -471,14 +492,16 @@ impl Schedule {
             taken,
             ..
         } = *subqueue;
-        let next_turn = first.map(unpack).map_or(0, |(id, rank)| {
+        let keeps_ticket = ready > 0 && turn & RESERVED != 0;
+        let without_turn = if keeps_ticket { turn } else { 0 };
+        let next_turn = first.map(unpack).map_or(without_turn, |(id, rank)| {
             let position = if !self.mode.is_fair() && turn & RETRY == 0 {
                 id
             } else if turn == 0 {
                 self.tickets += 1;
                 self.tickets
             } else {
-                turn & POSITION
+                turn & POSITION & !RESERVED
             };
             (u64::from(u8::MAX - rank) << POSITION_BITS) | position
         });
@@ -499,10 +522,10 @@ impl Schedule {
         let before = std::mem::replace(&mut self.subqueues[slot].turn, turn);
         self.retries += u32::from(turn & RETRY != 0);
         self.retries -= u32::from(before & RETRY != 0);
-        if before != turn && before != 0 {
+        if before != turn && before != 0 && before & RESERVED == 0 {
             self.turns.remove(&before);
         }
-        if before != turn && turn != 0 {
+        if before != turn && turn != 0 && turn & RESERVED == 0 {
             self.turns.insert(turn, slot);
         }
     }
@@ -528,6 +551,24 @@ mod tests {
             assert_eq!(schedule.largest_size(), u64::max(sizes[0], sizes[1]));
         }
         assert_eq!(sizes, [0, 0]);
+    }
+
+    #[test]
+    fn order_of_acknowledgements_does_not_change_the_order_of_turns() {
+        let mut schedule = Schedule::new(GroupMode::OrderedFair);
+        for id in 1..=9 {
+            let group = 1 + id % 3;
+            schedule.add(Member { id, group, rank: 0 });
+        }
+        for round in [1..4, 4..7, 7..10] {
+            for id in round.clone() {
+                assert_eq!(schedule.first().map(|it| it.id), Some(id));
+                schedule.deliver_first(true);
+            }
+            assert!(schedule.first().is_none());
+            round.rev().for_each(|id| schedule.release(id, false));
+        }
+        assert_eq!(schedule.count(), 0);
     }
 
     #[test]
