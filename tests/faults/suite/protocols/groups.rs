@@ -124,6 +124,39 @@ pub(super) fn groups_apply_behind_a_shovel_and_a_federated_exchange(
     running.stop()
 }
 
+pub(super) fn federated_queue_fetches_other_groups_while_one_is_blocked(
+    context: &Context,
+    runtime: &Runtime,
+) -> Result<()> {
+    let _entered = runtime.enter();
+    let node = Node::new(context, "federated-groups")?;
+    let running = node.start()?;
+    let site = Site::of(runtime, &node, "%2F")?;
+    let upstream = Site::of(runtime, &node, "upstream")?;
+    let queue = Queue::new(runtime, &node, "jobs");
+    queue.create(&upstream, "ordered", "header:customer")?;
+    site.define("federation-upstream", "up", json!({ "uri": upstream.uri }))?;
+    let definition = json!({ "federation-upstream": "up", "group-by": "header:customer" });
+    let policy = json!({ "pattern": "^jobs$", "apply-to": "queues", "definition": definition });
+    site.put("policies", "jobs", &policy)?;
+    site.bind("amq.topic", "jobs", "jobs.*")?;
+
+    // The queue has a backlog before it has a consumer, so the link never finds it empty.
+    queue.publish(&site, "a1")?;
+    queue.publish(&site, "a2")?;
+    for body in ["a3", "b1", "a4", "b2"] {
+        queue.publish(&upstream, body)?;
+    }
+    let mut first = queue.worker(0)?;
+    first.hold("a1")?;
+    first.process(&["b1", "b2"])?;
+    let mut second = queue.worker(1)?;
+    first.leave()?;
+    second.process(&["a1", "a2", "a3", "a4"])?;
+    second.leave()?;
+    running.stop()
+}
+
 pub(super) fn groups_apply_to_restored_messages(
     context: &Context,
     runtime: &Runtime,

@@ -34,6 +34,7 @@ pub(crate) const TESTS: crate::Tests = crate::Tests {
     ],
     long: crate::tests![
         failover::protocols_keep_their_state_when_a_node_is_paused,
+        groups::federated_queue_fetches_other_groups_while_one_is_blocked,
         groups::groups_apply_behind_a_shovel_and_a_federated_exchange,
         groups::groups_apply_to_restored_messages,
         loads::protocols_lose_nothing_under_load_when_a_node_is_killed,
