@@ -143,7 +143,7 @@ enum Next {
         requeued: bool,
     },
     Nothing,
-    /// The next message waits for its body, its reservation or the index of groups.
+    /// The next message waits for its body, its reservation, a drop or the index of groups.
     Later,
     /// The next consumer or the next group has changed.
     Again,
@@ -386,9 +386,9 @@ impl Delivery {
             || self.serve_consumers(queue, serve, &mut parking, context);
         if !waits {
             self.end_ttl_exemption(queue);
-            if self.has_groups() {
-                self.resume_expiry(queue);
-            }
+        }
+        if self.has_groups() {
+            self.resume_expiry(queue);
         }
         if !self.holders.extras.drains.is_empty() {
             let waits = waits || self.awaits_group_release(queue);
@@ -497,7 +497,8 @@ impl Delivery {
         context: &mut Context<'_, Effect>,
     ) -> Next {
         loop {
-            let head = match self.has_groups() {
+            let has_groups = self.has_groups();
+            let head = match has_groups {
                 true => match self.head_by_group(queue) {
                     Some(_) if self.redirect_to_owner() => return Next::Again,
                     head => head,
@@ -516,20 +517,20 @@ impl Delivery {
                     return Next::Later;
                 };
                 self.budget = budget;
-                let run = (id, id);
                 let reason = (!is_settled).then_some(DeathReason::Expired);
-                self.evict(queue, run, reason, serve, context.bodies);
+                self.evict(queue, (id, id), reason, serve, context.bodies);
                 continue;
             }
             let (id, message, requeued) = (head.id, head.message, head.requeued);
             if !requeued && serve.logged && !self.is_reserved(id, queue, context) {
                 return Next::Later;
             }
-            if (requeued || id < serve.suspect) && self.extras.annotating > 0 {
+            let awaits_drop = has_groups && self.groups().is_some_and(Groups::awaits_drop);
+            if awaits_drop || ((requeued || id < serve.suspect) && self.extras.annotating > 0) {
                 return Next::Later;
             }
-            let Some(bytes) = context.bodies.get(message.place, message.len) else {
-                let (place, len) = (message.place, message.len);
+            let (place, len) = (message.place, message.len);
+            let Some(bytes) = context.bodies.get(place, len) else {
                 if !context.bodies.want(queue.id.0, id, place, len) {
                     self.quarantine(id, message.delivery_count, requeued);
                     continue;

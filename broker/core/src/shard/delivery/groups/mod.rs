@@ -11,6 +11,7 @@
 //!   applied. Only the group's owner continues after an acknowledgement (rule 25).
 
 mod batches;
+mod dropping;
 mod schedule;
 mod slab;
 mod sorted_list;
@@ -31,8 +32,9 @@ use crate::ids::MessageId;
 use crate::shard::group_report::{Blocker, GroupLevels, GroupReport, GroupStatus};
 use crate::shard::queue::blocks::Blocks;
 use crate::shard::queue::dead::DeathReason;
-use crate::shard::queue::group_keys::GroupKey;
+use crate::shard::queue::group_keys::{GroupKey, NO_GROUP};
 use crate::shard::queue::{EXPIRED_ON_ARRIVAL, Queue};
+use dropping::Dropping;
 use schedule::{Member, Sample, Schedule};
 
 /// The number of messages that one call adds to the schedule.
@@ -43,8 +45,6 @@ const FETCHED_MESSAGES_MAX: u64 = 100_000;
 const FETCHED_BYTES_MAX: u64 = 256 << 20;
 /// It also stops at this part of a length limit, which leaves room for the messages in flight.
 const FETCHED_PART_OF_LIMIT: u64 = 10;
-/// The longest pause of expiry, so that slow commits cannot disable a TTL.
-const EXPIRY_PAUSE_MILLIS_MAX: u64 = 1000;
 
 /// The leader's state of a queue with groups.
 #[derive(Debug)]
@@ -61,6 +61,7 @@ pub(crate) struct Groups {
     unreadable: RunSet,
     /// The first and the latest message of the current round of `drop-head` and expiry.
     drops: Option<(u64, u64)>,
+    dropping: Dropping,
     /// See [`Delivery::expiry_time`].
     expiry_paused_at: Option<Time>,
     /// Indexing waits for the disk.
@@ -77,6 +78,7 @@ impl Groups {
             read_keys: Blocks::default(),
             unreadable: RunSet::NONE,
             drops: None,
+            dropping: Dropping::default(),
             expiry_paused_at: None,
             is_reading: false,
         }
@@ -124,11 +126,31 @@ impl Groups {
             && queue.messages.get(id).is_some_and(|it| {
                 !it.place.is_settled() && it.expiry() != Some(EXPIRED_ON_ARRIVAL)
             });
-        self.evicted(id, queue, blocks);
-        if blocks && matches!(reason, Some(DeathReason::MaxLength | DeathReason::Expired)) {
-            let round = self.drops.filter(|it| queue.messages.get(it.0).is_some());
-            self.drops = Some((round.map_or(id, |it| it.0), id));
+        if !blocks || !matches!(reason, Some(DeathReason::MaxLength | DeathReason::Expired)) {
+            return self.evicted(id, queue, blocks);
         }
+        if let Some(member) = self.member(id, queue).filter(|it| it.group != NO_GROUP) {
+            self.dropping.insert(id, member.group);
+        }
+        self.evicted(id, queue, false);
+        if self
+            .drops
+            .is_none_or(|it| queue.messages.get(it.1).is_none())
+        {
+            self.expiry_paused_at = None;
+        }
+        let round = self.drops.filter(|it| queue.messages.get(it.0).is_some());
+        self.drops = Some((round.map_or(id, |it| it.0), id));
+    }
+
+    /// Whether the group whose turn it is has a drop in flight. The queue then waits, because a
+    /// group that loses messages all the time would starve if it were skipped.
+    pub(super) fn awaits_drop(&self) -> bool {
+        !self.dropping.is_empty()
+            && self
+                .schedule
+                .first()
+                .is_some_and(|it| self.dropping.has(it.group))
     }
 
     /// Records that a taken message waits for a retry or a repair, so no later one may follow it.
@@ -139,6 +161,7 @@ impl Groups {
     /// Records that a message has left the queue.
     pub(super) fn removed(&mut self, id: u64) {
         self.schedule.release(id, false);
+        self.dropping.remove(id);
         self.read_keys.remove(id);
     }
 
@@ -265,9 +288,8 @@ impl Delivery {
     /// commit, and the group would never deliver.
     pub(super) fn expiry_time(&self, now: Time) -> Time {
         let paused_at = self.groups().and_then(|it| it.expiry_paused_at);
-        let is_recent = |time: &Time| *time <= now && now.0 - time.0 <= EXPIRY_PAUSE_MILLIS_MAX;
         paused_at
-            .filter(|it| is_recent(it) && self.has_demand())
+            .filter(|it| *it <= now && self.has_demand())
             .unwrap_or(now)
     }
 
@@ -280,9 +302,9 @@ impl Delivery {
         }
     }
 
-    /// Ends the pause if the removals are applied. The consumers must have been served since then.
+    /// Ends the pause after serving, if the removals are applied or many more are to come.
     pub(super) fn resume_expiry(&mut self, queue: &Queue) {
-        if self.open_drops(queue).is_none()
+        if (self.budget == 0 || self.open_drops(queue).is_none())
             && let Some(groups) = self.groups_mut()
         {
             groups.expiry_paused_at = None;

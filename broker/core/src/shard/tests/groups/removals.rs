@@ -51,25 +51,19 @@ fn group_waits_for_the_commit_of_a_drop_and_continues_although_the_queue_stays_f
     assert_eq!(slot.queue.messages.first_from(2).map(|it| it.0), Some(id));
 }
 
-/// A group whose messages expire after 10, 20, 30 and 5,000 ms. The first has expired while a
-/// consumer was waiting, and its removal is not committed.
-fn group_with_uncommitted_expiry() -> Rig {
+#[test]
+fn group_waits_for_the_commit_of_an_expiry_and_its_next_message_does_not_expire_meanwhile() {
     let mut rig = queue_with(&ordered(), "");
     for ttl in [10, 20, 30, 5000] {
         publish(&mut rig, b'a', 0, Some(ttl));
     }
     rig.commit();
     attach(&mut rig, 1, 0);
-    rig.pass(10);
-    rig.flush();
-    assert!(take_deliveries(&mut rig).is_empty());
-    rig
-}
-
-#[test]
-fn group_waits_for_the_commit_of_an_expiry_and_its_next_message_does_not_expire_meanwhile() {
-    let mut rig = group_with_uncommitted_expiry();
-    rig.pass(10);
+    for _ in 0..2 {
+        rig.pass(10);
+        rig.flush();
+        assert!(take_deliveries(&mut rig).is_empty());
+    }
     assert_eq!(delivered(&mut rig), [2]);
     rig.pass(10);
     settle(&mut rig, 1, 2, Verdict::Ack);
@@ -77,8 +71,18 @@ fn group_waits_for_the_commit_of_an_expiry_and_its_next_message_does_not_expire_
 }
 
 #[test]
-fn slow_commit_pauses_expiry_for_at_most_a_second() {
-    let mut rig = group_with_uncommitted_expiry();
-    rig.pass(1001);
+fn group_keeps_its_turn_while_an_expiry_is_committed() {
+    let mut rig = queue_with(&options(GroupMode::OrderedFair, 1), "x");
+    attach(&mut rig, 1, 1);
+    assert_eq!(delivered(&mut rig), [1]);
+    publish(&mut rig, b'a', 0, Some(10));
+    publish(&mut rig, b'b', 0, None);
+    publish(&mut rig, b'a', 0, None);
+    rig.commit();
+    rig.pass(10);
+    rig.flush();
+    settle(&mut rig, 1, 1, Verdict::Ack);
+    rig.flush();
+    assert!(take_deliveries(&mut rig).is_empty());
     assert_eq!(delivered(&mut rig), [4]);
 }
