@@ -21,6 +21,8 @@ const BACKLOG: i32 = 4096;
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 const PROBE_PERIOD: Duration = Duration::from_secs(15);
 const PROBES: u32 = 4;
+/// The payload of a jumbo frame, so that the limit affects hardly any network except loopback.
+const SEGMENT_BYTES_MAX: u32 = 8960;
 
 /// A port that is bound but not listening yet. Connection attempts are refused immediately, so
 /// clients can tell that the node is not ready.
@@ -63,6 +65,14 @@ impl Bound {
             self.socket.set_recv_buffer_size(bytes)?;
         }
         Ok(())
+    }
+
+    /// Keeps TCP segments below the window of clients that shrink their receive buffer after they
+    /// connect. Linux would otherwise send them only one window per 200 ms (decision 0188).
+    pub fn limit_segments(&self) {
+        if let Err(error) = self.socket.set_tcp_mss(SEGMENT_BYTES_MAX) {
+            tracing::debug!(%error, "cannot limit the size of TCP segments");
+        }
     }
 
     pub fn address(&self) -> std::io::Result<SocketAddr> {
@@ -174,6 +184,18 @@ mod tests {
             // Linux doubles the value.
             assert!((20_000..=40_000).contains(&bytes), "{bytes}");
         }
+        Ok(())
+    }
+
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    async fn connections_inherit_the_limit_of_segments() -> anyhow::Result<()> {
+        let bound = bind("127.0.0.1:0".parse()?, "")?;
+        bound.limit_segments();
+        let listener = bound.listen()?;
+        let _client = TcpStream::connect(listener.local_addr()?).await?;
+        let (stream, _) = listener.accept().await?;
+        assert!(SockRef::from(&stream).tcp_mss()? <= SEGMENT_BYTES_MAX);
         Ok(())
     }
 

@@ -13,6 +13,7 @@ use warren_cluster::files;
 use super::telemetry;
 use warren_config::Config;
 use warren_config::limits::TcpOptions;
+use warren_config::protocols::OptionalProtocol;
 use warren_net::listener::{self, Bound};
 use warren_runtime::ports::{Port, Service};
 
@@ -35,6 +36,9 @@ impl Listeners {
             bound
                 .configure(options)
                 .context("cannot apply tcp_listen_options")?;
+            if port.service == Service::Optional(OptionalProtocol::Stream) {
+                bound.limit_segments();
+            }
             let address = bound.address()?;
             Ok((Port { address, ..port }, bound))
         });
