@@ -28,6 +28,25 @@ impl VerbatimBuffers {
     /// Converts a message. An empty filter value means none. The result has no routing key.
     #[inline]
     pub fn fill<'a>(&'a mut self, message: &'a [u8], filter_value: &str) -> MessageParts<'a> {
+        let Some((prefix, body)) = only_data(message).filter(|_| filter_value.is_empty()) else {
+            return self.fill_any(message, filter_value);
+        };
+        self.native.clear();
+        self.native.extend_from_slice(&[STREAM, 0, 0]);
+        let native = NativePart {
+            prefix,
+            ..NativePart::default()
+        };
+        native.encode(&mut self.native);
+        MessageParts {
+            properties: &[0, 0],
+            native: &self.native,
+            body,
+            ..MessageParts::default()
+        }
+    }
+
+    fn fill_any<'a>(&'a mut self, message: &'a [u8], filter_value: &str) -> MessageParts<'a> {
         let opaque = MessageParts {
             properties: &[0, 0],
             body: message,
@@ -59,6 +78,17 @@ impl VerbatimBuffers {
     }
 }
 
+/// The prefix and the content of a message that consists of one data section.
+#[inline]
+fn only_data(message: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (prefix, len) = match *message {
+        [0, 0x53, 0x75, 0xa0, len, ..] => (5, u32::from(len)),
+        [0, 0x53, 0x75, 0xb0, a, b, c, d, ..] => (8, u32::from_be_bytes([a, b, c, d])),
+        _ => return None,
+    };
+    Some(message.split_at(prefix)).filter(|it| it.1.len() == len as usize)
+}
+
 /// Also returns the number of leading bytes that the parts omit.
 #[inline]
 fn convert<'a>(message: &'a [u8], buffers: &'a mut Buffers) -> Option<(u16, MessageParts<'a>)> {
@@ -84,6 +114,13 @@ pub(super) fn split(native: &[u8]) -> Option<(&[u8], &[u8])> {
 #[inline]
 pub fn write_verbatim(parts: &MessageParts<'_>, out: &mut BytesMut) {
     let rest = match split(parts.native).map(|(lead, it)| (lead, NativePart::decode(it))) {
+        Some((lead, Some(native))) if native.splits.is_empty() => {
+            put(lead, out);
+            put(native.annotations, out);
+            put(native.bare_head, out);
+            put(native.prefix, out);
+            [parts.body, native.footer]
+        }
         Some((lead, Some(native))) => {
             out.extend_from_slice(lead);
             out.extend_from_slice(native.annotations);
@@ -93,6 +130,14 @@ pub fn write_verbatim(parts: &MessageParts<'_>, out: &mut BytesMut) {
         None => return write_converted(parts, out),
     };
     for part in rest {
+        put(part, out);
+    }
+}
+
+/// Most parts are empty, and even an empty copy calls `memcpy`.
+#[inline(always)]
+fn put(part: &[u8], out: &mut BytesMut) {
+    if !part.is_empty() {
         out.extend_from_slice(part);
     }
 }
@@ -112,6 +157,22 @@ fn write_converted(parts: &MessageParts<'_>, out: &mut BytesMut) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn shortcut_for_one_data_section_stores_the_same_parts() {
+        let sections = b"\0\x53\x75\xb0\0\0\0\x02ab\0\x53\x75\xa0\x01c\0\x53\x75\xa0\0";
+        let mut short = VerbatimBuffers::default();
+        let mut general = VerbatimBuffers::default();
+        for end in 0..=sections.len() {
+            for message in (0..end).map(|start| &sections[start..end]) {
+                let parts = short.fill(message, "");
+                assert_eq!(parts, general.fill_any(message, ""));
+                let mut out = BytesMut::new();
+                write_verbatim(&parts, &mut out);
+                assert_eq!(out, message);
+            }
+        }
+    }
 
     #[test]
     fn stream_clients_get_the_published_bytes_and_other_protocols_get_the_body() {
