@@ -141,6 +141,7 @@ mod tests {
             "zones --sync-ms=-1",
             "zones --round-trip-ms NaN",
             "scale-out --nodes 3,0",
+            "stream-protocol --nodes 0",
             "capacity --queues 199",
             "users --nodes 2",
             "threads --threads 1,0",

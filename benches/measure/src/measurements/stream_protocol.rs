@@ -4,6 +4,7 @@
 //! `warren perf` therefore writes the backlog, and counts are derived from those rates.
 
 use std::fs;
+use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -15,7 +16,8 @@ use xtask_call::Call;
 use crate::brokers::{Broker, TempDir};
 use crate::table::{Figures, markdown, side_by_side};
 
-const PACKAGE: &str = "github.com/rabbitmq/rabbitmq-stream-go-client/perfTest@v1.8.3";
+const MODULE: &str = "github.com/rabbitmq/rabbitmq-stream-go-client";
+const VERSION: &str = "v1.8.3";
 /// `perfTest` resets its averages after this time.
 const RUN_LIMIT: Duration = Duration::from_secs(60);
 /// `perfTest` adds a timestamp to each body.
@@ -32,7 +34,7 @@ pub(crate) struct Options {
         value_delimiter = ',',
         default_value = "1,3"
     )]
-    nodes: Vec<usize>,
+    nodes: Vec<NonZeroUsize>,
     /// The sizes of a body in bytes
     #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "100,1024",
         value_parser = clap::value_parser!(u64).range(8..=4096))]
@@ -53,19 +55,15 @@ pub(crate) struct Options {
 /// If Go is missing, a broker does not start, or a load fails.
 pub(super) fn run(binary: &Path, rounds: usize, options: &Options) -> Result<()> {
     let directory = TempDir::new("perf-test")?;
-    Call::new("go")
-        .args(["install", PACKAGE])
-        .env("GOBIN", directory.0.to_string_lossy())
-        .run()?;
     let tools = Tools {
         warren: binary,
-        perf_test: directory.0.join("perfTest"),
+        perf_test: build_perf_test(&directory.0)?,
         options,
     };
     let mut tables = Vec::new();
     for &nodes in &options.nodes {
         for &size in &options.sizes {
-            tables.push(tools.compare(nodes, size, rounds)?);
+            tables.push(tools.compare(nodes.get(), size, rounds)?);
         }
     }
     println!(
@@ -73,9 +71,33 @@ pub(super) fn run(binary: &Path, rounds: usize, options: &Options) -> Result<()>
         tables.join("\n")
     );
     println!("- Warren confirms after a majority has synced. RabbitMQ confirms without a sync.");
+    println!("- perfTest uses the system's socket buffers instead of its own 8 KiB.");
     println!("- CPU time is that of all nodes, without the client.");
     println!("- The target is 1 × for confirms per second and for replays per CPU-second.");
     Ok(())
+}
+
+/// Builds `perfTest` with the system's socket buffers, for which it has no flag. With the client's
+/// default of 8 KiB, a replay from RabbitMQ over loopback would measure only a timer of TCP.
+fn build_perf_test(directory: &Path) -> Result<PathBuf> {
+    let go = || Call::new("go").arg("-C").arg(directory.to_string_lossy());
+    let package = format!("{MODULE}/perfTest");
+    let manifest = format!("module measure\ngo 1.25.0\nrequire {MODULE} {VERSION}\n");
+    fs::write(directory.join("go.mod"), manifest).context("cannot write go.mod")?;
+    go().args(["get", "-tool"])
+        .arg(format!("{package}@{VERSION}"))
+        .run()?;
+    go().args(["mod", "vendor"]).run()?;
+    let path = directory.join(format!("vendor/{MODULE}/pkg/stream/constants.go"));
+    let source = fs::read_to_string(&path).context("cannot read the client's constants")?;
+    ensure!(
+        source.matches("= 8192").count() == 2,
+        "cannot find the two socket buffers in {}",
+        path.display()
+    );
+    fs::write(&path, source.replace("= 8192", "= 0")).context("cannot change the buffers")?;
+    go().arg("build").arg(package).run()?;
+    Ok(directory.join("perfTest"))
 }
 
 struct Tools<'a> {
