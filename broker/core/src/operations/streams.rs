@@ -44,6 +44,7 @@ pub(super) fn request(
                 bytes: PAGE_BYTES,
                 filter: None,
                 source: Source::LeaderNow,
+                accepts_runs: false,
             })))
         }
         (Operation::DiscardMessages { .. }, true) => refuse("discarding messages"),

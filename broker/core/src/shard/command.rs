@@ -26,7 +26,7 @@ use super::command::id_runs::{CountedRuns, Runs, encode_counted, encode_runs};
 use super::queue::dead::DeathReason;
 use super::stream::command::{STREAM, StreamCommand};
 
-const ENQUEUE: u8 = 1;
+pub(super) const ENQUEUE: u8 = 1;
 const CREATE: u8 = 2;
 const DROP: u8 = 3;
 const CLOSE: u8 = 4;

@@ -17,14 +17,14 @@ use super::requests::ask;
 use crate::client::SubscriptionInfo;
 use crate::definitions::QueueKind;
 use crate::endpoint::Endpoint;
-use crate::endpoint::consumer::deliver::parts;
 use crate::endpoint::context::StepContext;
 use crate::endpoint::counters::Count;
 use crate::endpoint::permissions::FoundQueue;
 use crate::ids::Token;
+use crate::message::MessageParts;
 use crate::message::amqp10::write_verbatim;
 use crate::shard::stream::{
-    Entry, Filter, Position, Read, Source, Start, StreamAnswer, StreamRequest,
+    Filter, Position, Read, Run, Source, Start, StreamAnswer, StreamRequest,
 };
 
 /// Pages start small and then double, because a client decodes a whole chunk before it passes on
@@ -51,7 +51,7 @@ pub(super) struct Reader {
     awaited: Option<Token>,
     source: Source,
     filter: Option<Arc<Filter>>,
-    page: VecDeque<Entry>,
+    page: VecDeque<Run>,
     page_messages: u32,
     /// In chunks.
     credit: u32,
@@ -157,14 +157,19 @@ impl Reader {
         match answer {
             StreamAnswer::Position(position) => self.position = Some(position),
             StreamAnswer::Page { entries, next } => {
-                let before = self.position.replace(next).map(|it| it.offset);
-                self.source = self.source.after_page(before != Some(next.offset));
-                self.page = entries.into();
-                self.page_messages = PAGE_MESSAGES_MAX.min(2 * self.page_messages);
+                self.handle_page(entries.into_iter().map(Run::from).collect(), next);
             }
+            StreamAnswer::Runs { runs, next } => self.handle_page(runs.into(), next),
             _ => self.source = Source::Leader,
         }
         true
+    }
+
+    fn handle_page(&mut self, page: VecDeque<Run>, next: Position) {
+        let before = self.position.replace(next).map(|it| it.offset);
+        self.source = self.source.after_page(before != Some(next.offset));
+        self.page = page;
+        self.page_messages = PAGE_MESSAGES_MAX.min(2 * self.page_messages);
     }
 
     fn request_end(&mut self, endpoint: &mut Endpoint, cx: &mut StepContext<'_, '_>) {
@@ -195,6 +200,8 @@ impl Reader {
                 bytes: bytes as u32,
                 filter: self.filter.clone(),
                 source: self.source,
+                // Whole blocks would defeat a lower limit.
+                accepts_runs: self.page_messages == PAGE_MESSAGES_MAX && bytes == PAGE_BYTES_MAX,
             };
             self.awaited = Some(ask(endpoint, self.holder, StreamRequest::Read(read), cx));
         }
@@ -205,23 +212,38 @@ impl Reader {
         let (Some(first), Some(last)) = (self.page.front(), self.page.back()) else {
             return 0;
         };
-        let committed = self
-            .end
-            .as_ref()
-            .map(|it| it.offset.saturating_sub(1).max(last.offset));
+        let offset = first.offset;
+        let Some((first_time, ..)) = first.front() else {
+            // The replica examines the messages of a small page, and so reports the corruption.
+            self.position = Some(Position::new(offset, Time(0)));
+            self.page_messages = FIRST_PAGE_MESSAGES;
+            self.page.clear();
+            return 0;
+        };
+        let committed = self.end.as_ref().map(|it| it.offset.max(last.end) - 1);
         let mut chunk = ChunkWriter::new(out, id, committed);
         let mut count = 0;
-        for entry in &self.page {
-            let belongs = entry.offset == first.offset + count
-                && entry.time.0.saturating_sub(first.time.0) <= CHUNK_MILLIS;
-            let write = |out: &mut BytesMut| write_verbatim(&parts(&entry.message), out);
-            if !belongs || !chunk.push(frame_max, write) {
+        let mut bytes = 0;
+        while count < u64::from(PAGE_MESSAGES_MAX)
+            && bytes < PAGE_BYTES_MAX
+            && let Some(run) = self.page.front_mut()
+            && let Some((time, message, size)) = run.front()
+        {
+            let belongs =
+                run.offset == offset + count && time.0.saturating_sub(first_time.0) <= CHUNK_MILLIS;
+            // A session has encoded the message, so this cannot fail.
+            let parts = MessageParts::decode(message).unwrap_or_default();
+            if !belongs || !chunk.push(frame_max, |out| write_verbatim(&parts, out)) {
                 break;
             }
             count += 1;
+            bytes += size;
+            run.advance(size);
+            if run.offset == run.end {
+                self.page.pop_front();
+            }
         }
-        chunk.finish(first.offset, first.time.0 as i64);
-        self.page.drain(..count as usize);
+        chunk.finish(offset, first_time.0 as i64);
         self.credit -= 1;
         self.delivered += count;
         count

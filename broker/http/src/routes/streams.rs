@@ -146,6 +146,7 @@ async fn offset_at(browser: &Browser, time: Time) -> Result<u64, Error> {
         bytes: 1,
         filter: None,
         source: Source::LeaderNow,
+        accepts_runs: false,
     };
     Ok(
         match browser

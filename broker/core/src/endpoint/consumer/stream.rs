@@ -365,6 +365,7 @@ fn next_read(holding: &HolderState, window: Window) -> Option<Read> {
         bytes: u32::try_from(window.bytes).unwrap_or(u32::MAX),
         filter: cursor.filter.clone(),
         source: cursor.source,
+        accepts_runs: false,
     })
 }
 

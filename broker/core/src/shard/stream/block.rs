@@ -23,15 +23,25 @@ pub(super) fn next_message<'a>(
     block: &Block,
     reader: &mut Reader<'a>,
 ) -> Result<(Time, &'a [u8]), Malformed> {
-    if block.is_packed {
+    read_message(block.is_packed, block.time, reader)
+}
+
+/// Like [`next_message`], for a block with this format and time.
+#[inline(always)]
+pub(super) fn read_message<'a>(
+    is_packed: bool,
+    newest: Time,
+    reader: &mut Reader<'a>,
+) -> Result<(Time, &'a [u8]), Malformed> {
+    if is_packed {
         let (time, len) = (Time(reader.u64()?), reader.u32()?);
         return Ok((time, reader.take(len as usize)?));
     }
     Append::skip_head(reader)?;
     match command::decode(reader)? {
-        Command::Enqueue { message, .. } => Ok((block.time, message)),
+        Command::Enqueue { message, .. } => Ok((newest, message)),
         Command::Backup(BackupCommand::Restore(it)) => {
-            let time = it.state.expiry.map_or(block.time, |it| it.min(block.time));
+            let time = it.state.expiry.map_or(newest, |it| it.min(newest));
             Ok((time, it.message))
         }
         _ => Err(reader.malformed("not a message")),

@@ -6,7 +6,7 @@
 //! - `request`: the requests and their answers. `wire` encodes them for other nodes.
 //! - `command`, `apply` and `checkpoint`: the logged commands, their effect, and the saved state.
 //! - `block`: the formats of a block. `backup` reads and restores messages for backups.
-//! - `reads`: serves pages on every replica.
+//! - `reads`: serves pages on every replica. `run` is a part of a page that is still encoded.
 //! - `leader`: handles the other requests. `upkeep` proposes packing and retention.
 //! - `append`: publishes of the stream protocol. `coordinator` runs its consumer groups.
 
@@ -20,6 +20,7 @@ mod coordinator;
 mod leader;
 pub(super) mod reads;
 mod request;
+mod run;
 pub(super) mod upkeep;
 pub(super) mod wire;
 
@@ -33,3 +34,4 @@ pub use request::{
     ConsumerOffset, Entry, Filter, Membership, Position, Read, Requester, Source, Start,
     StreamAnswer, StreamInput, StreamReply, StreamRequest, Summary,
 };
+pub use run::Run;

@@ -11,11 +11,13 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use warren_cluster_core::ids::{Instant, Time};
 use warren_cluster_core::machine::{Context, Malformed};
+use warren_cluster_core::read::Reader;
 
 use super::block;
 use super::request::{
     Entry, Position, Read, Requester, Source, StreamAnswer, StreamInput, StreamRequest,
 };
+use super::run::{Format, Run};
 use crate::ids::QueueId;
 use crate::message::filter::Evaluation;
 use crate::shard::effect::Effect;
@@ -67,6 +69,7 @@ struct Page<'a> {
     read: &'a Read,
     next: Position,
     entries: Vec<Entry>,
+    runs: Vec<Run>,
     bytes: usize,
     examined: usize,
     evaluation: Evaluation,
@@ -218,6 +221,7 @@ fn read_page(
         read,
         next: read.from,
         entries: Vec::new(),
+        runs: Vec::new(),
         bytes: 0,
         examined: 0,
         evaluation: Evaluation::at(context.now.wall.0),
@@ -258,8 +262,16 @@ fn read_page(
     if read.source == Source::LeaderNow && page.next.offset == stream.next {
         page.next.hint = Position::NO_HINT;
     }
-    let Page { entries, next, .. } = page;
-    Progress::Answer(StreamAnswer::Page { entries, next })
+    let Page {
+        entries,
+        runs,
+        next,
+        ..
+    } = page;
+    Progress::Answer(match runs.is_empty() {
+        true => StreamAnswer::Page { entries, next },
+        false => StreamAnswer::Runs { runs, next },
+    })
 }
 
 impl Page<'_> {
@@ -269,6 +281,34 @@ impl Page<'_> {
             && (self.entries.len() >= self.read.messages as usize
                 || self.bytes >= self.read.bytes as usize
                 || self.examined >= READ_BYTES)
+    }
+
+    /// Takes the rest of a block. `reader` is at the message with this offset.
+    fn take_run(
+        &mut self,
+        block: &Block,
+        bytes: &Bytes,
+        offset: u64,
+        mut reader: Reader<'_>,
+    ) -> Result<(), Malformed> {
+        for _ in offset..self.next.offset {
+            block::next_message(block, &mut reader)?;
+        }
+        self.runs.push(Run {
+            offset: offset.max(self.next.offset),
+            end: block.end(),
+            time: block.time,
+            format: match block.is_packed {
+                true => Format::Packed,
+                false => Format::Unpacked,
+            },
+            bytes: bytes.slice(reader.position()..),
+        });
+        self.bytes += bytes.len() - reader.position();
+        self.examined += bytes.len();
+        self.next.offset = block.end();
+        self.next.hint = (block.id(), block.len);
+        Ok(())
     }
 
     /// Takes messages of a block until the page is full.
@@ -282,6 +322,11 @@ impl Page<'_> {
             offset = self.next.offset;
         }
         self.examined += OVERHEAD_BYTES;
+        // The condition is the same for all blocks, so a page never has both entries and runs.
+        let read = self.read;
+        if read.accepts_runs && read.filter.is_none() && read.from.not_before == Time(0) {
+            return self.take_run(block, bytes, offset, reader);
+        }
         while offset < block.end() && !self.is_full() {
             let (time, message) = block::next_message(block, &mut reader)?;
             offset += 1;

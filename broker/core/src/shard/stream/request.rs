@@ -8,6 +8,7 @@ use bytes::Bytes;
 use warren_cluster_core::ids::Time;
 use warren_protocol::Properties;
 
+use super::run::Run;
 use crate::ids::{QueueId, SessionId, Token};
 use crate::message::filter::{Evaluation, Expression};
 use crate::message::{FILTER_VALUE, MessageParts};
@@ -36,7 +37,7 @@ pub enum StreamRequest {
     /// Finds the position of a new consumer. The offset stored under `name` takes precedence, and
     /// is created if it is missing. Answered by `Position` or `TooManyOffsets`.
     Seek { start: Start, name: Option<Bytes> },
-    /// Requests a page of messages. Answered by `Page`, `Elsewhere` or `Corrupt`.
+    /// Requests a page of messages. Answered by `Page`, `Runs`, `Elsewhere` or `Corrupt`.
     Read(Read),
     /// Stores or deletes a named offset. Answered by `Stored` or `TooManyOffsets`.
     Store { name: Bytes, offset: Option<u64> },
@@ -113,6 +114,9 @@ pub struct Read {
     pub bytes: u32,
     pub filter: Option<Arc<Filter>>,
     pub source: Source,
+    /// Allows the answer `Runs`, which ignores `messages` and can exceed `bytes` by one block.
+    /// Needs cluster version 5.
+    pub accepts_runs: bool,
 }
 
 /// Selects messages by their `x-stream-filter-value` header, and by an expression.
@@ -140,6 +144,11 @@ pub enum StreamAnswer {
     /// some seconds.
     Page {
         entries: Vec<Entry>,
+        next: Position,
+    },
+    /// A page that ends with a block, and whose messages the replica has not examined.
+    Runs {
+        runs: Vec<Run>,
         next: Position,
     },
     /// The replica cannot serve the read now. The next read goes to the leader.

@@ -15,6 +15,7 @@ use super::request::{
     ConsumerOffset, Entry, Filter, Membership, Position, Read, Requester, Source, Start,
     StreamAnswer, StreamInput, StreamReply, StreamRequest, Summary,
 };
+use super::run::{Format, Run};
 use crate::ids::{QueueId, SessionId, Token};
 use crate::message::filter::Expression;
 use crate::shard::queue::stream_clients::Role;
@@ -29,6 +30,7 @@ const RAISE_SEQUENCE: u8 = 7;
 const WATCH: u8 = 8;
 const AWAIT_ROLE: u8 = 9;
 const LIST_SEQUENCES: u8 = 10;
+const READ_RUNS: u8 = 11;
 
 const GONE: u8 = 1;
 const POSITION: u8 = 2;
@@ -44,6 +46,7 @@ const ROLE: u8 = 11;
 const TOO_MANY_MEMBERS: u8 = 12;
 const UNCHANGED: u8 = 13;
 const TOO_MANY_PRODUCERS: u8 = 14;
+const RUNS: u8 = 15;
 
 /// The flag of a filter whose values are followed by an expression.
 const HAS_EXPRESSION: u8 = 2;
@@ -118,7 +121,8 @@ pub(in crate::shard) fn put_input(input: &StreamInput, out: &mut impl BufMut) {
             put_name(name.as_deref().unwrap_or_default(), out);
         }
         StreamRequest::Read(read) => {
-            out.put_slice(&[READ, u8::from(read.source == Source::LeaderNow)]);
+            let kind = if read.accepts_runs { READ_RUNS } else { READ };
+            out.put_slice(&[kind, u8::from(read.source == Source::LeaderNow)]);
             put_position(read.from, out);
             out.put_u32_le(read.messages);
             out.put_u32_le(read.bytes);
@@ -171,7 +175,8 @@ pub(in crate::shard) fn read_input(reader: &mut Reader<'_>) -> Result<StreamInpu
             },
             name: Some(Bytes::copy_from_slice(read_name(reader)?)).filter(|it| !it.is_empty()),
         },
-        READ => StreamRequest::Read(Read {
+        kind @ (READ | READ_RUNS) => StreamRequest::Read(Read {
+            accepts_runs: kind == READ_RUNS,
             source: match reader.u8()? {
                 0 => Source::Leader,
                 _ => Source::LeaderNow,
@@ -287,6 +292,7 @@ pub(in crate::shard) fn put_reply(reply: &StreamReply, buffer: &mut SendBuffer) 
                 out.put_u64_le(stored.lag);
             }
         }
+        StreamAnswer::Runs { runs, next } => put_runs(runs, *next, buffer),
         StreamAnswer::Page { entries, next } => {
             out.put_u8(PAGE);
             put_position(*next, out);
@@ -331,6 +337,7 @@ pub(in crate::shard) fn read_reply(
             last: reader.u64()?,
         },
         SUMMARY => StreamAnswer::Summary(read_summary(reader)?),
+        RUNS => read_runs(reader, whole)?,
         PAGE => {
             let next = read_position(reader)?;
             let mut entries = Vec::new();
@@ -348,6 +355,46 @@ pub(in crate::shard) fn read_reply(
         _ => return Err(reader.malformed("unknown stream answer")),
     };
     Ok(StreamReply { consumer, answer })
+}
+
+fn put_runs(runs: &[Run], next: Position, buffer: &mut SendBuffer) {
+    let out = buffer.open();
+    out.put_u8(RUNS);
+    put_position(next, out);
+    out.put_u32_le(runs.len() as u32);
+    for run in runs {
+        let out = buffer.open();
+        out.put_u32_le(run.bytes.len() as u32);
+        out.put_u64_le(run.offset);
+        out.put_u64_le(run.end);
+        out.put_u64_le(run.time.0);
+        out.put_u8(run.format as u8);
+        buffer.attach(&run.bytes);
+    }
+}
+
+fn read_runs(reader: &mut Reader<'_>, whole: &Bytes) -> Result<StreamAnswer, Malformed> {
+    let next = read_position(reader)?;
+    let mut runs = Vec::new();
+    for _ in 0..reader.u32()? {
+        let len = reader.u32()? as usize;
+        let run = Run {
+            offset: reader.u64()?,
+            end: reader.u64()?,
+            time: Time(reader.u64()?),
+            format: match reader.u8()? {
+                0 => Format::Unpacked,
+                1 => Format::Packed,
+                _ => return Err(reader.malformed("unknown format of a block")),
+            },
+            bytes: whole.slice_ref(reader.take(len)?),
+        };
+        if run.end <= run.offset {
+            return Err(reader.malformed("a run has no messages"));
+        }
+        runs.push(run);
+    }
+    Ok(StreamAnswer::Runs { runs, next })
 }
 
 fn read_summary(reader: &mut Reader<'_>) -> Result<Summary, Malformed> {

@@ -24,8 +24,8 @@ use crate::shard::input::Input;
 use crate::shard::rig::Rig;
 use crate::shard::stream::upkeep::PACK_BLOCKS;
 use crate::shard::stream::{
-    Filter, OFFSETS_MAX, Position, Read, Requester, Source, Start, StreamAnswer, StreamInput,
-    StreamRequest,
+    Entry, Filter, OFFSETS_MAX, Position, Read, Requester, Source, Start, StreamAnswer,
+    StreamInput, StreamRequest,
 };
 use crate::shard::{command, wire};
 
@@ -114,6 +114,7 @@ fn page(from: Position, messages: u32, source: Source) -> Read {
         bytes: 100_000,
         filter: None,
         source,
+        accepts_runs: false,
     }
 }
 
@@ -125,9 +126,11 @@ fn seek(rig: &mut Rig, start: Start, name: Option<&'static str>) -> Position {
     }
 }
 
-/// The offsets from a start to the end of the stream. Checks that each has its own body.
+/// The offsets from a start to the end of the stream. Checks that each has its own body, and that
+/// runs contain the same messages.
 fn read(rig: &mut Rig, start: Start, per_page: u32) -> Vec<u64> {
     let (mut from, mut offsets) = (seek(rig, start, None), Vec::new());
+    let mut in_runs = read_runs(rig, from).into_iter();
     loop {
         let request = StreamRequest::Read(page(from, per_page, Source::LeaderNow));
         let StreamAnswer::Page { entries, next } = stream_request(rig, request) else {
@@ -140,9 +143,43 @@ fn read(rig: &mut Rig, start: Start, per_page: u32) -> Vec<u64> {
                 .body;
             assert_eq!(found, body(entry.offset, found.len()));
             offsets.push(entry.offset);
+            assert_eq!(in_runs.next(), Some(entry));
         }
         if std::mem::replace(&mut from, next) == next {
+            assert_eq!(in_runs.next(), None);
             return offsets;
+        }
+    }
+}
+
+fn read_runs(rig: &mut Rig, mut from: Position) -> Vec<Entry> {
+    let mut found = Vec::new();
+    loop {
+        let mut read = page(from, 9, Source::LeaderNow);
+        read.accepts_runs = true;
+        let (runs, next) = match stream_request(rig, StreamRequest::Read(read)) {
+            StreamAnswer::Runs { runs, next } => (runs, next),
+            StreamAnswer::Page { entries, next } => {
+                assert!(entries.is_empty() || from.not_before > Time(0));
+                found.extend(entries);
+                (Vec::new(), next)
+            }
+            other => unreachable!("{other:?}"),
+        };
+        for mut run in runs {
+            for offset in run.offset..run.end {
+                let (time, message, size) = run.front().expect("a message");
+                let message = Bytes::copy_from_slice(message);
+                found.push(Entry {
+                    offset,
+                    time,
+                    message,
+                });
+                run.advance(size);
+            }
+        }
+        if std::mem::replace(&mut from, next) == next {
+            return found;
         }
     }
 }

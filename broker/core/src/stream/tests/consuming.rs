@@ -58,6 +58,25 @@ fn second_version_of_deliver_has_the_end_of_the_stream() {
 }
 
 #[test]
+fn long_replay_delivers_each_message_once_at_its_offset() {
+    let (mut node, client) = Node::start();
+    node.expect(client, &declare(""), Code::OK);
+    let bodies = Vec::from_iter((0..20_000).map(|it: u32| it.to_string()));
+    for batch in bodies.chunks(5_000) {
+        let batch = Vec::from_iter(batch.iter().map(|it| (0, it.as_str())));
+        node.ask(client, &publish(&batch));
+    }
+    node.expect(client, &subscribe("s", 0, &[]), Code::OK);
+    let mut received = Vec::new();
+    while let [chunk] = &node.ask(client, &credit(1))[..] {
+        let (offset, messages) = chunk.split_once(": ").expect("a chunk");
+        assert_eq!(offset, received.len().to_string());
+        received.extend(messages.split(' ').map(str::to_owned));
+    }
+    assert_eq!(received, bodies);
+}
+
+#[test]
 fn message_from_amqp_arrives_as_sections() {
     let (mut node, _) = Node::start();
     let amqp = node.world.connect();
