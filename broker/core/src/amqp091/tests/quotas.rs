@@ -90,10 +90,37 @@ fn rate_of_a_user_slows_its_open_connection_and_no_other_user() {
     }
     assert_eq!(["q1", "q2"].map(|it| levels(&world, it).ready), [11, 30]);
     assert_eq!(world.session(slowed).info().state, State::Flow);
-    for expected in 12..=30 {
-        assert!(wait(&mut world, slowed, 100).is_empty());
+    for expected in (13..30).step_by(2).chain([30]) {
+        assert!(wait(&mut world, slowed, 200).is_empty());
         assert_eq!(levels(&world, "q1").ready, expected);
     }
+}
+
+#[test]
+fn throttled_publishers_share_the_whole_rate_in_few_batches() {
+    let mut world = World::new();
+    Periods::start(&mut world, Quota::Messages, Some(200));
+    let queues = ["q1", "q2"];
+    let clients = queues.map(|queue| {
+        let client = world.connect();
+        (0..1000).for_each(|_| world.publish(client, 1, queue, "x"));
+        client
+    });
+    let lengths = |world: &World| queues.map(|it| levels(world, it).ready);
+    let first = lengths(&world);
+    let mut batches = 0;
+    for _ in 0..800 {
+        let before = lengths(&world);
+        world.wait_ms(5);
+        for client in clients {
+            world.bytes(client, &[]);
+        }
+        batches += u32::from(lengths(&world) != before);
+    }
+    assert!(batches <= 80, "{batches}");
+    let added = [0, 1].map(|at: usize| lengths(&world)[at] - first[at]);
+    assert!((755..=802).contains(&(added[0] + added[1])), "{added:?}");
+    assert!(added.iter().all(|it| *it >= 160), "{added:?}");
 }
 
 #[test]

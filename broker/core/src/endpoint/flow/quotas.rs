@@ -13,14 +13,17 @@ use warren_cluster_core::rows::Precondition;
 
 use crate::auth::subject::Subject;
 use crate::endpoint::Endpoint;
-use crate::ids::Token;
+use crate::ids::{SessionId, Token};
 use crate::message::MessageParts;
 use crate::operations::Operation;
 use crate::quotas::{AppliedQuotas, PERIOD_MILLIS};
+use crate::splitmix::mix;
 use crate::topology::Topology;
 
-/// The shortest pause, so that a throttled publisher still sends batches.
-const PAUSE_MILLIS_MIN: u64 = 10;
+/// The shortest pause. The batch after each pause costs a log entry and a sync on every replica.
+const PAUSE_MILLIS_MIN: u64 = 100;
+/// With equal pauses, a session that wakes just after another would always find the bucket empty.
+const JITTER_MILLIS: u64 = 100;
 const RECHECK_MILLIS: u64 = 1000;
 /// Only a longer wait for a rate is reported, because some clients fail publishes while blocked.
 const REPORT_MILLIS: u64 = 1000;
@@ -83,7 +86,7 @@ impl SessionQuotas {
     }
 
     /// Schedules the next check, and returns the reason if the client should know it.
-    fn schedule(&mut self, now: Instant) -> Option<String> {
+    fn schedule(&mut self, session: SessionId, now: Instant) -> Option<String> {
         let since = self.wait.map_or(now, |it| it.since);
         let latest = now.plus_millis(RECHECK_MILLIS);
         // Another thread may have ended a period since the publish was refused.
@@ -92,7 +95,8 @@ impl SessionQuotas {
             Cause::Rate => {
                 let is_long = self.publish_at > now.plus_millis(REPORT_MILLIS);
                 let (_, rate) = self.applied.slowest_publish_rate();
-                let earliest = now.plus_millis(PAUSE_MILLIS_MIN);
+                let jitter = mix(now.0, session.0) % JITTER_MILLIS;
+                let earliest = now.plus_millis(PAUSE_MILLIS_MIN + jitter);
                 let at = self.publish_at.clamp(earliest, latest);
                 (at, is_long.then(|| self.applied.rate_text(rate)))
             }
@@ -183,7 +187,8 @@ impl Endpoint {
 
     pub(super) fn wait_for_quota(&mut self, now: Instant) {
         self.flow.blocked = true;
-        if let Some(reason) = self.quotas.as_mut().and_then(|it| it.schedule(now)) {
+        let id = self.id;
+        if let Some(reason) = self.quotas.as_mut().and_then(|it| it.schedule(id, now)) {
             self.report_blocked(&reason);
         }
     }
