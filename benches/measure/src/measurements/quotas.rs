@@ -33,7 +33,7 @@ pub(super) fn run(binary: &Path, rounds: usize) -> Result<()> {
         println!("\n# round {round} of {rounds}");
         let cluster = Broker::warren_cluster(binary, 3)?;
         let admin = Admin::new(binary, &cluster);
-        let alone = rate(binary, &cluster)?;
+        let before = rate(binary, &cluster)?;
         let mut tenants = Vec::new();
         for tenant in TENANTS {
             tenants.push(start_tenant(binary, &cluster, tenant)?);
@@ -42,7 +42,14 @@ pub(super) fn run(binary: &Path, rounds: usize) -> Result<()> {
         let shared = rate(binary, &cluster)?;
         ensure!(are_reached(&admin)?, "a tenant no longer reaches its quota");
         drop(tenants);
-        figures.add("messages per second, alone", alone);
+        for (vhost, ..) in TENANTS {
+            admin.timed(&["vhost", "delete", vhost])?;
+        }
+        // Only the first run has an empty log, and the machine's speed drifts.
+        let after = rate(binary, &cluster)?;
+        let alone = f64::midpoint(before, after);
+        figures.add("messages per second, alone before", before);
+        figures.add("messages per second, alone afterwards", after);
         figures.add("messages per second, with the other tenants", shared);
         figures.add("ratio (the target is 0.8)", shared / alone);
     }
@@ -53,8 +60,9 @@ pub(super) fn run(binary: &Path, rounds: usize) -> Result<()> {
     Ok(())
 }
 
+/// All runs use the same queues, because new ones could have other leaders.
 fn rate(binary: &Path, cluster: &Broker) -> Result<f64> {
-    let flags = format!("{LOAD} --warmup 2 --time 5");
+    let flags = format!("{LOAD} --prefix measured --keep --warmup 2 --time 10");
     let summary = CheckedLoad::start(binary, &flags, &cluster.uri, &[])?.finish()?;
     field(&summary, "/receive_rate")
 }
