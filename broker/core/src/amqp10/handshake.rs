@@ -39,8 +39,6 @@ pub(super) struct Handshake {
     mechanism: &'static str,
     /// The client's idle timeout in milliseconds, or 0.
     idle_timeout: u32,
-    /// Whether the client is a shovel or a tool of Warren, which shows the cause of a refusal.
-    is_own_client: bool,
 }
 
 impl Amqp10Session {
@@ -173,7 +171,7 @@ impl Amqp10Session {
 
     fn handle_open(&mut self, open: &Open<'_>, cx: &mut StepContext<'_, '_>) -> Result<(), Stop> {
         let product = open.properties.and_then(|it| it.get("product")?.as_str());
-        self.handshake().is_own_client = product == Some("Warren");
+        self.client.wire.is_own_client = product == Some("Warren");
         let frame_max = open.max_frame_size.unwrap_or(u32::MAX);
         if frame_max < frame::SIZE_MIN {
             let text = format!("max-frame-size ({frame_max}) is below {}", frame::SIZE_MIN);
@@ -235,7 +233,7 @@ impl Amqp10Session {
     /// That frame needs an `open` frame before it, which RabbitMQ's clients take for success. They
     /// would return a dead connection or reconnect forever, so they only see the socket close.
     pub(super) fn prepare_close(&mut self, cx: &StepContext<'_, '_>) -> bool {
-        let is_own_client = self.handshake.as_ref().is_some_and(|it| it.is_own_client);
+        let is_own_client = self.client.wire.is_own_client;
         match self.handshake.as_ref().map(|it| it.expected) {
             Some(Expected::Open) if is_own_client => self.write_open(cx),
             Some(Expected::Init | Expected::Response(_)) => {

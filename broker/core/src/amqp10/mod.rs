@@ -78,6 +78,8 @@ pub(crate) struct Shared {
     /// The bytes that the client may still publish during the current alarm.
     alarm_allowance: usize,
     replies_changed: bool,
+    /// Whether the client is a shovel or a tool of Warren, which shows why its `open` was refused.
+    is_own_client: bool,
 }
 
 /// Buffers that are reused for each message, and freed when the connection is idle.

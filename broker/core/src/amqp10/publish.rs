@@ -410,7 +410,9 @@ impl Amqp10Session {
             return Ok(());
         }
         let (buffers, client) = (&mut self.scratch.publish, &mut self.client);
+        // A shovel waits instead, because its later messages could pass the refused one.
         if !delivery.is_settled
+            && !client.wire.is_own_client
             && let Some(text) = client.endpoint.refuse_if_vhost_is_full(cx.now)
         {
             client

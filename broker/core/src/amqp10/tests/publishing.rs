@@ -7,7 +7,7 @@ use warren_protocol::FieldTable;
 use super::*;
 use crate::amqp10::publish::NODE_ALARM_BYTES_MAX;
 use crate::amqp091::tests::discards::discards;
-use crate::amqp091::tests::quotas::Periods;
+use crate::amqp091::tests::quotas::{self, Periods};
 use crate::definitions::{ApplyTo, PolicyKey, PolicyKind, PolicyRow, Quota};
 use crate::discards::Discard;
 
@@ -317,4 +317,21 @@ fn full_vhost_rejects_messages_and_keeps_the_link() {
     periods.measure(&rig.world);
     assert_eq!(rig.transfer(0, &data(b"b")), ["rejected 1-1"]);
     assert_eq!(rig.world.take_rejected(rig.client), ["not-stored 1"]);
+}
+
+#[test]
+fn full_vhost_makes_a_shovel_wait_so_that_it_keeps_its_order() {
+    let mut periods = Periods::default();
+    let mut rig = Rig::with(|rig| {
+        rig.product = "Warren";
+        periods = Periods::start(&mut rig.world, Quota::StoredBytes, Some(10));
+    });
+    rig.sender(0, "/queues/q1");
+    assert_eq!(rig.transfer(0, &data(b"a")), ["accepted 0-0"]);
+    periods.measure(&rig.world);
+    assert!(rig.transfer(0, &data(b"b")).is_empty());
+    quotas::set(&mut rig.world, Quota::StoredBytes, None);
+    rig.world.wait_ms(1000);
+    rig.world.bytes(rig.client, &[]);
+    assert_eq!(rig.said(), ["accepted 1-1"]);
 }
