@@ -25,7 +25,7 @@ use warren_cluster::{until_next_poll, vital};
 use warren_cluster_core::ids::NodeId;
 use warren_cluster_core::members::NodeState;
 use warren_link_engine::assign::{self, LINKS_PER_NODE_MAX};
-use warren_link_engine::memory::{Account, Memory};
+use warren_link_engine::memory::{Account, Memory, VhostMemory};
 use warren_link_engine::plan::{self, Plan, Spec};
 use warren_runtime::background;
 use warren_runtime::broker::Broker;
@@ -46,6 +46,7 @@ const SHUTDOWN_LIMIT: Duration = Duration::from_secs(5);
 struct Running {
     spec: Arc<Spec>,
     status: Arc<Status>,
+    memory: VhostMemory,
     /// `None` while the link stops.
     stop: Option<oneshot::Sender<()>>,
     task: JoinHandle<()>,
@@ -249,10 +250,12 @@ impl Supervisor {
                 continue;
             }
             let status = Arc::new(Status::new(Arc::clone(spec), &self.node_name));
+            let sibling = running.values().find(|it| it.spec.vhost == spec.vhost);
+            let memory = sibling.map(|it| it.memory.clone()).unwrap_or_default();
             let launch = Launch {
                 broker: Arc::clone(broker),
                 writer: writer.clone(),
-                account: Account::new(&self.memory),
+                account: Account::new(&self.memory, memory.clone()),
                 spec: Arc::clone(spec),
                 status: Arc::clone(&status),
             };
@@ -264,6 +267,7 @@ impl Supervisor {
                 Running {
                     spec,
                     status,
+                    memory,
                     stop,
                     task,
                 },

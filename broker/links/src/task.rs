@@ -130,7 +130,13 @@ impl Task {
     fn step(&mut self, effects: &mut Vec<Effect>) {
         let broker = &self.launch.broker;
         let topology = broker.topology();
-        self.link.set_budget(self.launch.account.budget());
+        // A URI with a host may lead to this cluster too, so only the vhost's name decides.
+        let vhost = topology.vhost(self.destination.vhost());
+        let has_quota = vhost.is_some_and(|it| it.limits().quotas.apply());
+        self.link.set_budget(match has_quota {
+            true => self.launch.account.tenant_budget(),
+            false => self.launch.account.budget(),
+        });
         self.link.set_memory_alarm(broker.alarms().memory);
         self.link.step(now(broker), &topology, effects);
         self.launch.account.charge(self.link.charged_bytes());
