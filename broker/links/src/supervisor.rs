@@ -261,17 +261,14 @@ impl Supervisor {
             };
             let (spec, (stop, stopped)) = (Arc::clone(spec), oneshot::channel());
             let task = spawn(task::run(launch, job.clone(), stopped));
-            let stop = Some(stop);
-            running.insert(
-                spec.id,
-                Running {
-                    spec,
-                    status,
-                    memory,
-                    stop,
-                    task,
-                },
-            );
+            let link = Running {
+                spec,
+                status,
+                memory,
+                stop: Some(stop),
+                task,
+            };
+            running.insert(link.spec.id, link);
         }
     }
 

@@ -310,6 +310,7 @@ fn rejection_names_the_queue_of_its_link() {
 fn full_vhost_rejects_messages_and_keeps_the_link() {
     let mut periods = Periods::default();
     let mut rig = Rig::with(|rig| {
+        rig.product = "QpidJMS";
         periods = Periods::start(&mut rig.world, Quota::StoredBytes, Some(10));
     });
     rig.sender(0, "/queues/q1");
@@ -332,6 +333,5 @@ fn full_vhost_makes_a_shovel_wait_so_that_it_keeps_its_order() {
     assert!(rig.transfer(0, &data(b"b")).is_empty());
     quotas::set(&mut rig.world, Quota::StoredBytes, None);
     rig.world.wait_ms(1000);
-    rig.world.bytes(rig.client, &[]);
-    assert_eq!(rig.said(), ["accepted 1-1"]);
+    assert_eq!(rig.bytes(&[]), ["accepted 1-1"]);
 }
