@@ -1,7 +1,12 @@
 //! Adds up the message bytes that this node's links hold. Each link limits itself by that sum.
+//!
+//! Invariant: the links into a vhost with a quota (a tenant) never stop a link to another vhost.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+
+use warren_broker_model::definitions::links::Uri;
 
 use crate::amqp::Wire;
 use crate::link::Budget;
@@ -11,28 +16,38 @@ use crate::link::Budget;
 const WATERMARK_PARTS: u64 = 16;
 /// Operators set the watermark to 0 to block publishers, and shovels must still drain the queues.
 const BUDGET_BYTES_MIN: u64 = 8 << 20;
-/// A quota can block links for a long time, so a vhost's links then get one part in this many.
+/// A quota can block links for a long time, so the links into a tenant get one part in this many.
 const TENANT_PARTS: u64 = 4;
 
 #[derive(Default)]
 pub struct Memory {
     watermark: AtomicU64,
+    /// The charges of the links whose destination has no quota.
     charged: AtomicU64,
+    charged_to_tenants: AtomicU64,
     /// The bytes that links have read from their sources and not parsed. They have a limit of their
     /// own, because waiting links would otherwise fill the budget that they wait for.
     unparsed: AtomicU64,
 }
 
-/// The sum over the links of one vhost. Its clones share the sum.
-#[derive(Clone, Default)]
-pub struct VhostMemory(Arc<AtomicU64>);
+/// The sum over the links into each vhost. The key says whether the URI has a host, because a full
+/// vhost must not stop the links to a vhost of the same name in another broker.
+#[derive(Default)]
+pub struct Destinations(BTreeMap<(String, bool), Arc<AtomicU64>>);
 
 /// One link's part of the sum. Dropping it frees that part.
 pub struct Account {
     memory: Arc<Memory>,
-    vhost: VhostMemory,
+    destination: Arc<AtomicU64>,
+    has_quota: bool,
     bytes: u64,
     unparsed: u64,
+}
+
+impl Destinations {
+    pub fn remove_unused(&mut self) {
+        self.0.retain(|_, sum| Arc::strong_count(sum) > 1);
+    }
 }
 
 impl Memory {
@@ -46,38 +61,68 @@ impl Memory {
 }
 
 impl Account {
-    pub fn new(memory: &Arc<Memory>, vhost: VhostMemory) -> Self {
+    pub fn new(memory: &Arc<Memory>) -> Self {
         Self {
             memory: Arc::clone(memory),
-            vhost,
+            destination: Arc::default(),
+            has_quota: false,
             bytes: 0,
             unparsed: 0,
         }
     }
 
+    pub fn set_destination(&mut self, uri: &Uri, all: &mut Destinations) {
+        let (key, bytes) = ((uri.vhost().to_owned(), uri.address.is_some()), self.bytes);
+        self.charge(0);
+        self.destination = Arc::clone(all.0.entry(key).or_default());
+        self.charge(bytes);
+    }
+
+    /// Sets whether the destination is a vhost with a quota.
+    pub fn set_has_quota(&mut self, has_quota: bool) {
+        if self.has_quota != has_quota {
+            let bytes = self.bytes;
+            self.charge(0);
+            self.has_quota = has_quota;
+            self.charge(bytes);
+        }
+    }
+
     pub fn budget(&self) -> Budget {
+        if self.has_quota {
+            return self.tenant_budget();
+        }
         Budget {
             bytes: self.memory.budget_bytes(),
             charged_to_others: self.memory.charged.load(Ordering::Relaxed) - self.bytes,
         }
     }
 
-    /// The budget of a link whose destination has a quota. It is used up if either the vhost's part
-    /// or the node's whole budget is.
-    pub fn tenant_budget(&self) -> Budget {
-        let whole = self.budget();
-        let of_vhost = self.vhost.0.load(Ordering::Relaxed) - self.bytes;
+    /// This budget is used up if either the tenant's part or the node's whole budget is.
+    fn tenant_budget(&self) -> Budget {
+        let bytes = self.memory.budget_bytes() / TENANT_PARTS;
+        let of_vhost = self.destination.load(Ordering::Relaxed) - self.bytes;
+        let of_tenants = self.memory.charged_to_tenants.load(Ordering::Relaxed) - self.bytes;
+        let of_node = (of_tenants + self.memory.charged.load(Ordering::Relaxed)) / TENANT_PARTS;
         Budget {
-            bytes: whole.bytes / TENANT_PARTS,
-            charged_to_others: of_vhost.max(whole.charged_to_others / TENANT_PARTS),
+            bytes,
+            charged_to_others: match of_vhost {
+                // One free byte admits one message of any size.
+                0 => of_node.min(bytes - 1),
+                _ => of_node.max(of_vhost),
+            },
         }
     }
 
     /// Replaces the link's charge.
     pub fn charge(&mut self, bytes: u64) {
         let old = std::mem::replace(&mut self.bytes, bytes);
-        replace_part(&self.memory.charged, old, bytes);
-        replace_part(&self.vhost.0, old, bytes);
+        if self.has_quota {
+            replace_part(&self.memory.charged_to_tenants, old, bytes);
+            replace_part(&self.destination, old, bytes);
+        } else {
+            replace_part(&self.memory.charged, old, bytes);
+        }
     }
 
     /// Whether the link may read bytes that it may have no memory to parse.
@@ -111,38 +156,59 @@ impl Drop for Account {
 mod tests {
     use super::*;
 
-    fn account(memory: &Arc<Memory>) -> Account {
-        Account::new(memory, VhostMemory::default())
+    fn tenant(memory: &Arc<Memory>, all: &mut Destinations, vhost: &str) -> Account {
+        let mut link = Account::new(memory);
+        link.set_destination(&Uri::local(vhost), all);
+        link.set_has_quota(true);
+        link
+    }
+
+    /// Takes a message of 1 MiB if the budget allows it.
+    fn admit(link: &mut Account) -> bool {
+        let budget = link.budget();
+        let is_admitted = budget.charged_to_others < budget.bytes;
+        link.charge(u64::from(is_admitted) << 20);
+        is_admitted
     }
 
     #[test]
-    fn blocked_links_of_a_tenant_leave_memory_for_other_vhosts() {
-        let memory = Arc::new(Memory::default());
-        let vhost = VhostMemory::default();
-        let has_room = |it: &Account| {
-            let budget = it.tenant_budget();
-            budget.charged_to_others < budget.bytes
-        };
-        let mut blocked = [(); 10].map(|()| Account::new(&memory, vhost.clone()));
-        for link in &mut blocked {
-            if has_room(link) {
-                link.charge(1 << 20);
-            }
+    fn any_number_of_full_vhosts_leaves_memory_for_the_links_of_others() {
+        let (memory, mut all) = (Arc::new(Memory::default()), Destinations::default());
+        let mut blocked = Vec::new();
+        for vhost in 0..100 {
+            let mut links = [(); 10].map(|()| tenant(&memory, &mut all, &vhost.to_string()));
+            let admitted: u32 = links.iter_mut().map(|it| u32::from(admit(it))).sum();
+            assert_eq!(admitted, if vhost < 4 { 2 } else { 1 });
+            blocked.extend(links);
         }
-        let mut other = account(&memory);
-        assert_eq!(other.budget().charged_to_others, 2 << 20);
-        assert!(has_room(&other));
+        assert_eq!(Account::new(&memory).budget().charged_to_others, 0);
+        for mut link in [(); 2].map(|()| tenant(&memory, &mut all, "healthy")) {
+            assert!(admit(&mut link));
+            link.charge(0);
+        }
         drop(blocked);
-        let next = Account::new(&memory, vhost);
-        assert!(has_room(&next));
-        other.charge(8 << 20);
-        assert!(!has_room(&next));
+        all.remove_unused();
+        assert!(all.0.is_empty());
+    }
+
+    #[test]
+    fn charge_follows_a_change_of_the_destination_or_its_quota() {
+        let (memory, mut all) = (Arc::new(Memory::default()), Destinations::default());
+        let [mut own, a, b] = ["a", "a", "b"].map(|it| tenant(&memory, &mut all, it));
+        let others = [a, b, Account::new(&memory)];
+        let seen = || others.each_ref().map(|it| it.budget().charged_to_others);
+        own.charge(100);
+        assert_eq!(seen(), [100, 25, 0]);
+        own.set_destination(&Uri::local("b"), &mut all);
+        assert_eq!(seen(), [25, 100, 0]);
+        own.set_has_quota(false);
+        assert_eq!(seen(), [25, 25, 100]);
     }
 
     #[test]
     fn link_sees_the_current_charges_of_the_other_links() {
         let memory = Arc::new(Memory::default());
-        let (mut own, mut other) = (account(&memory), account(&memory));
+        let (mut own, mut other) = (Account::new(&memory), Account::new(&memory));
         own.charge(100);
         for bytes in [30, 20] {
             other.charge(bytes);
@@ -155,7 +221,7 @@ mod tests {
     #[test]
     fn unparsed_input_stops_reading_ahead_but_leaves_the_budget_free() {
         let memory = Arc::new(Memory::default());
-        let (own, mut other) = (account(&memory), account(&memory));
+        let (own, mut other) = (Account::new(&memory), Account::new(&memory));
         other.set_unparsed(5 << 20);
         assert!(!own.may_read_ahead());
         assert_eq!(own.budget().charged_to_others, 0);
@@ -168,7 +234,7 @@ mod tests {
         let memory = Arc::new(Memory::default());
         for (watermark, bytes) in [(0, 8 << 20), (1 << 30, 64 << 20)] {
             memory.set_watermark(watermark);
-            assert_eq!(account(&memory).budget().bytes, bytes);
+            assert_eq!(Account::new(&memory).budget().bytes, bytes);
         }
     }
 }

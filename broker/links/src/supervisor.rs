@@ -25,7 +25,7 @@ use warren_cluster::{until_next_poll, vital};
 use warren_cluster_core::ids::NodeId;
 use warren_cluster_core::members::NodeState;
 use warren_link_engine::assign::{self, LINKS_PER_NODE_MAX};
-use warren_link_engine::memory::{Account, Memory, VhostMemory};
+use warren_link_engine::memory::{Account, Destinations, Memory};
 use warren_link_engine::plan::{self, Plan, Spec};
 use warren_runtime::background;
 use warren_runtime::broker::Broker;
@@ -46,7 +46,6 @@ const SHUTDOWN_LIMIT: Duration = Duration::from_secs(5);
 struct Running {
     spec: Arc<Spec>,
     status: Arc<Status>,
-    memory: VhostMemory,
     /// `None` while the link stops.
     stop: Option<oneshot::Sender<()>>,
     task: JoinHandle<()>,
@@ -73,6 +72,7 @@ pub struct Supervisor {
     node_name: String,
     links: Mutex<Links>,
     memory: Arc<Memory>,
+    destinations: Arc<Mutex<Destinations>>,
     accepts_links: AtomicBool,
     is_shutting_down: AtomicBool,
     /// Starts the next check at once.
@@ -100,6 +100,7 @@ impl Supervisor {
             node_name: broker.config().node_name.clone(),
             links: Mutex::default(),
             memory: Arc::default(),
+            destinations: Arc::default(),
             accepts_links: AtomicBool::new(false),
             is_shutting_down: AtomicBool::new(false),
             wake: Notify::new(),
@@ -198,6 +199,7 @@ impl Supervisor {
                 self.memory.set_watermark(broker.limits().memory);
                 self.reconcile((&broker, &writer), &assignment, &elsewhere);
             }
+            lock(&self.destinations).remove_unused();
             self.update_gauges();
         }
     }
@@ -250,12 +252,11 @@ impl Supervisor {
                 continue;
             }
             let status = Arc::new(Status::new(Arc::clone(spec), &self.node_name));
-            let sibling = running.values().find(|it| it.spec.vhost == spec.vhost);
-            let memory = sibling.map(|it| it.memory.clone()).unwrap_or_default();
             let launch = Launch {
                 broker: Arc::clone(broker),
                 writer: writer.clone(),
-                account: Account::new(&self.memory, memory.clone()),
+                account: Account::new(&self.memory),
+                destinations: Arc::clone(&self.destinations),
                 spec: Arc::clone(spec),
                 status: Arc::clone(&status),
             };
@@ -264,7 +265,6 @@ impl Supervisor {
             let link = Running {
                 spec,
                 status,
-                memory,
                 stop: Some(stop),
                 task,
             };

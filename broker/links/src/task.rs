@@ -2,7 +2,7 @@
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -20,11 +20,12 @@ use warren_cluster::task::{JoinHandle, spawn};
 use warren_cluster_core::ids::{Instant, Now, Time};
 use warren_link_engine::journal::{StateWrite, Stored};
 use warren_link_engine::link::{Environment, Link, Moved};
-use warren_link_engine::memory::Account;
+use warren_link_engine::memory::{Account, Destinations};
 use warren_link_engine::plan::{Job, Spec};
 use warren_link_engine::{Effect, End};
 use warren_runtime::broker::Broker;
 use warren_runtime::broker::events::now_millis;
+use warren_runtime::lock::lock;
 use warren_runtime::messages::{self, Mover};
 
 use crate::old_offset::OldOffset;
@@ -42,6 +43,7 @@ pub(crate) struct Launch {
     pub(crate) broker: Arc<Broker>,
     pub(crate) writer: Writer,
     pub(crate) account: Account,
+    pub(crate) destinations: Arc<Mutex<Destinations>>,
     pub(crate) spec: Arc<Spec>,
     pub(crate) status: Arc<Status>,
 }
@@ -133,10 +135,8 @@ impl Task {
         // A URI with a host may lead to this cluster too, so only the vhost's name decides.
         let vhost = topology.vhost(self.destination.vhost());
         let has_quota = vhost.is_some_and(|it| it.limits().quotas.apply());
-        self.link.set_budget(match has_quota {
-            true => self.launch.account.tenant_budget(),
-            false => self.launch.account.budget(),
-        });
+        self.launch.account.set_has_quota(has_quota);
+        self.link.set_budget(self.launch.account.budget());
         self.link.set_memory_alarm(broker.alarms().memory);
         self.link.step(now(broker), &topology, effects);
         self.launch.account.charge(self.link.charged_bytes());
@@ -159,6 +159,8 @@ impl Task {
                 self.link.set_cluster_name(broker.cluster_name());
                 if end == End::Destination {
                     self.destination = uri.clone();
+                    let mut all = lock(&self.launch.destinations);
+                    self.launch.account.set_destination(&uri, &mut all);
                 }
                 self.sockets[end as usize] = Socket::connect(broker, uri);
             }
