@@ -204,6 +204,10 @@ impl Link {
         let name = match end {
             End::Source => {
                 self.release();
+                // A consumer timeout cancels the consumer or closes its channel.
+                if matches!(error, Error::Cancelled | Error::Channel { .. }) {
+                    self.window.slow_down();
+                }
                 self.window.source_lost();
                 self.journal.source_lost();
                 self.last_tags.clear();

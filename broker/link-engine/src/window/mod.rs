@@ -214,6 +214,15 @@ impl Window {
         self.pace.new_channel();
     }
 
+    /// Limits the publishes in flight after the source has taken its deliveries back. At a slow
+    /// destination, each consumer's messages would otherwise wait behind those of the previous
+    /// consumer until they time out too, and none would ever be acknowledged.
+    pub(crate) fn slow_down(&mut self) {
+        if self.in_flight > 0 {
+            self.pace.set_back(0);
+        }
+    }
+
     /// Forgets the deliveries of a queue, which will redeliver them. One unconfirmed message stays,
     /// to test the destination before the link consumes again.
     ///

@@ -102,6 +102,33 @@ fn shovel_binds_its_queue_again_only_after_a_minute_without_messages() {
 }
 
 #[test]
+fn throttled_shovel_empties_its_source_although_its_window_outlasts_the_consumer_timeout() {
+    let run_one_second = |rig: &mut Rig| {
+        rig.run_for(500);
+        rig.destination.confirm_next();
+        rig.run_for(500);
+    };
+    for is_rabbitmq in [false, true] {
+        let mut rig = running(shovel("src-queue", "from"));
+        (rig.source.is_rabbitmq, rig.destination.is_throttled) = (is_rabbitmq, true);
+        let (mut left, mut consumers) = (40, 0);
+        for _ in 0..100 {
+            run_one_second(&mut rig);
+            if left > 0 && rig.source.consumers.len() > consumers {
+                consumers = rig.source.consumers.len();
+                (0..left).for_each(|_| rig.source.deliver(None));
+                (0..5).for_each(|_| run_one_second(&mut rig));
+                left -= std::mem::take(&mut rig.source.acknowledged);
+                rig.source.time_out_consumer();
+            }
+        }
+        assert_eq!(left, 0);
+        // The first timeout repeats 21 messages, and each later one repeats one.
+        assert!(rig.destination.publishes <= 40 + 21 + consumers as u64);
+    }
+}
+
+#[test]
 fn unavailable_destination_queue_is_not_counted_as_lost() {
     for (refusal, losses) in [(NODE_DOWN, 0), ("NOT_FOUND - no queue 'home node ''", 1)] {
         let mut rig = running(shovel("src-queue", "from"));

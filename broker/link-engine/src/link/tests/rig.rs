@@ -13,9 +13,9 @@ use warren_broker_model::topology::Topology;
 use warren_cluster_core::ids::{Instant, Now, Time};
 use warren_protocol::limits::FRAME_MAX_BYTES_DEFAULT;
 use warren_protocol::methods::{
-    BasicAck, BasicCancelOk, BasicConsumeOk, BasicDeliver, BasicQosOk, ChannelClose, ChannelOpenOk,
-    ConnectionCloseOk, ConnectionOpenOk, ConnectionStart, ConnectionTune, QueueDeclare,
-    QueueDeclareOk,
+    BasicAck, BasicCancel, BasicCancelOk, BasicConsumeOk, BasicDeliver, BasicQosOk, ChannelClose,
+    ChannelOpenOk, ConnectionCloseOk, ConnectionOpenOk, ConnectionStart, ConnectionTune,
+    QueueDeclare, QueueDeclareOk,
 };
 use warren_protocol::preamble::PROTOCOL_HEADER;
 use warren_protocol::{
@@ -61,6 +61,9 @@ pub(super) struct Peer {
     pub(super) acknowledged: u64,
     pub(super) nacks: u32,
     pub(super) publishes: u64,
+    /// It confirms publishes only in [`Self::confirm_next`].
+    pub(super) is_throttled: bool,
+    unconfirmed: u64,
     last_tag: u64,
     output: BytesMut,
 }
@@ -86,6 +89,29 @@ impl Peer {
         let properties = editor.headers_from(&headers.unwrap_or_default()).finish();
         let (properties, limit) = (Properties::from_raw(&properties), FRAME_MAX_BYTES_DEFAULT);
         content::encode(&mut self.output, 1, properties, body, limit);
+    }
+
+    pub(super) fn confirm_next(&mut self) {
+        if self.unconfirmed > 0 {
+            self.unconfirmed -= 1;
+            self.last_tag += 1;
+            let confirm = BasicAck {
+                delivery_tag: self.last_tag,
+                multiple: false,
+            };
+            confirm.encode_frame(1, &mut self.output);
+        }
+    }
+
+    pub(super) fn time_out_consumer(&mut self) {
+        if self.is_rabbitmq {
+            return close_channel(406, "PRECONDITION_FAILED - timed out", &mut self.output);
+        }
+        let cancel = BasicCancel {
+            consumer_tag: ShortStr::EMPTY,
+            nowait: true,
+        };
+        cancel.encode_frame(1, &mut self.output);
     }
 
     fn exchange_bytes(&mut self, wire: &mut Wire) {
@@ -151,12 +177,10 @@ impl Peer {
             Method::BasicNack(_) => self.nacks += 1,
             Method::BasicPublish(_) => {
                 self.publishes += 1;
-                self.last_tag += 1;
-                let confirm = BasicAck {
-                    delivery_tag: self.last_tag,
-                    multiple: false,
-                };
-                confirm.encode_frame(1, out);
+                self.unconfirmed += 1;
+                if !self.is_throttled {
+                    self.confirm_next();
+                }
             }
             other => {
                 if let Method::QueueDelete(it) = other {
