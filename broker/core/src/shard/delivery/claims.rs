@@ -94,6 +94,8 @@ impl Delivery {
             self.sort_from_start(newest + 1);
             self.is_sorted(queue);
             self.cursor = newest + 1;
+        } else {
+            self.extras.unclaimed_below = newest + 1;
         }
     }
 

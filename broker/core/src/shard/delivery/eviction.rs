@@ -355,7 +355,14 @@ impl Delivery {
     /// Like [`Self::head`], if the delivery order differs from the order of arrival.
     #[inline(never)]
     fn head_by_priority<'a>(&mut self, queue: &'a Queue) -> Option<Head<'a>> {
-        if let Some(id) = self.extras.requeued.first() {
+        let requeued = self.extras.requeued.first();
+        if self.cursor < self.extras.unclaimed_below
+            && let Some(next) = self.next_in_order(queue)
+            && self.is_unclaimed_before(next.id, requeued)
+        {
+            return Some(next);
+        }
+        if let Some(id) = requeued {
             return self.ready_at(id, queue);
         }
         let Some((rank, id)) = self.extras.levels.first() else {
@@ -369,6 +376,12 @@ impl Delivery {
             Some(next) if default > rank || (default == rank && next.id < id) => Some(next),
             _ => self.ready_at(id, queue),
         }
+    }
+
+    /// Whether message `id` was left unclaimed by a failover, and precedes the next requeued one.
+    pub(super) fn is_unclaimed_before(&self, id: u64, requeued: Option<u64>) -> bool {
+        id < self.extras.unclaimed_below
+            && requeued.is_none_or(|it| !self.extras.requeued.precedes(it, id))
     }
 
     /// Looks up a message that is in `requeued` or in `levels`.

@@ -58,6 +58,9 @@ pub(super) struct Extras {
     /// The claims until all have arrived: a map from a run's first id to its last id and holder
     /// slot.
     pub(super) claimed: BTreeMap<u64, (u64, u32)>,
+    /// The ready messages from the cursor up to this id are ordered as if they were requeued,
+    /// because they precede a claimed one.
+    pub(super) unclaimed_below: u64,
     /// The number of messages that are being removed and are not in `checked_out`.
     pub(super) doomed: u64,
     /// The ids of the doomed messages at or above the cursor, and perhaps of some below it.
@@ -94,6 +97,7 @@ impl Empty for Extras {
         unsorted: None,
         groups: None,
         claimed: BTreeMap::new(),
+        unclaimed_below: 0,
         doomed: 0,
         skipped: RunSet::NONE,
         due: None,
@@ -146,7 +150,7 @@ impl Extras {
     }
 
     /// Whether the default value would be equivalent.
-    fn is_empty(&self, queue: &Queue) -> bool {
+    fn is_empty(&self, queue: &Queue, cursor: u64) -> bool {
         // The pattern names every field, so that a new one cannot be forgotten.
         let Self {
             requeued,
@@ -155,6 +159,7 @@ impl Extras {
             unsorted: None,
             groups: None,
             claimed,
+            unclaimed_below,
             doomed: 0,
             skipped,
             due: None,
@@ -179,6 +184,7 @@ impl Extras {
             && awaiting_retry.len() == 0
             && levels.is_empty()
             && claimed.is_empty()
+            && *unclaimed_below <= cursor
             && skipped.is_empty()
             && gets.is_empty()
             && *missed_drain == MissedDrain::NONE
@@ -195,7 +201,7 @@ impl Delivery {
     /// Frees the extras if they hold no information.
     #[inline]
     pub(crate) fn shrink(&mut self, queue: &Queue) {
-        self.extras.free_if(|it| it.is_empty(queue));
+        self.extras.free_if(|it| it.is_empty(queue, self.cursor));
     }
 
     /// Whether this record and its [`LimitState`] are the only allocations.

@@ -235,6 +235,9 @@ impl Delivery {
     /// Adds a new message that has a priority. In a classic queue it may overtake requeued
     /// messages, so those are ordered by priority too.
     pub(crate) fn add_prioritized(&mut self, id: u64, queue: &Queue, band: u8) {
+        if !queue.is_quorum() {
+            self.extras.unclaimed_below = 0;
+        }
         if !self.extras.requeued.is_empty() && !queue.is_quorum() {
             for id in self.extras.requeued.take() {
                 // A repaired message is requeued by id, although it may have a priority.

@@ -79,14 +79,19 @@ impl Delivery {
             .filter(move |(id, message)| message.band == 0 && !self.extras.skipped.contains(*id))
             .filter(move |(id, _)| *id >= self.seen || self.checked_out.get(*id).is_none())
             .peekable();
-        let merged = std::iter::from_fn(move || {
+        let mut requeued = self.extras.requeued.iter().filter_map(find).peekable();
+        std::iter::from_fn(move || {
+            let first = requeued.peek().map(|it| it.0);
+            let unclaimed = unranked.next_if(|it| self.is_unclaimed_before(it.0, first));
+            if let Some(next) = unclaimed.or_else(|| requeued.next()) {
+                return Some(next);
+            }
             let next = match ranked.peek() {
                 Some(&(rank, _)) if rank > default => None,
                 Some(&(rank, id)) => unranked.next_if(|it| rank < default || it.0 < id),
                 None => unranked.next(),
             };
             next.or_else(|| find(ranked.next()?.1))
-        });
-        self.extras.requeued.iter().filter_map(find).chain(merged)
+        })
     }
 }

@@ -83,6 +83,11 @@ impl Requeued {
         self.turns.first_key_value().map(|(_, id)| *id)
     }
 
+    /// Whether the requeued message `id` precedes the original position of message `other`.
+    pub(super) fn precedes(&self, id: u64, other: u64) -> bool {
+        id < other && !self.keys.contains_key(&id)
+    }
+
     /// The ids in the order of redelivery.
     pub(super) fn iter(&self) -> impl Iterator<Item = u64> {
         self.turns.values().copied()

@@ -397,6 +397,34 @@ fn claim_far_ahead_of_a_backlog_without_keys_does_not_check_out_that_backlog() {
 }
 
 #[test]
+fn order_of_a_plain_queue_after_a_failover_does_not_depend_on_the_number_of_unclaimed_messages() {
+    for (quorum, last) in [(false, 5), (true, 5), (false, 66_000), (true, 66_000)] {
+        let options = QueueOptions {
+            quorum,
+            ..QueueOptions::default()
+        };
+        let mut rig = queue_with(&options, "");
+        (0..=last).for_each(|_| rig.publish(&[QUEUE], None, b""));
+        rig.commit();
+        let getter = ClaimedHolder {
+            consumer: None,
+            ..claimed(1, 0, &[2, last])
+        };
+        fail_over(&mut rig, vec![getter]);
+        rig.commit();
+        settle(&mut rig, 1, last, FAILED);
+        settle(&mut rig, 1, 2, FAILED);
+        attach(&mut rig, 2, 0);
+        let mut expected: Vec<u64> = (1..=last).collect();
+        if quorum {
+            expected[1..].rotate_left(1);
+        }
+        expected.push(last + 1);
+        assert_eq!(delivered(&mut rig), expected);
+    }
+}
+
+#[test]
 fn late_claim_on_a_plain_queue_gets_back_any_number_of_messages() {
     let mut rig = queue_with(&QueueOptions::default(), &"-".repeat(66_001));
     attach(&mut rig, 1, 0);
