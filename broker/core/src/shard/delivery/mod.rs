@@ -487,7 +487,10 @@ impl Delivery {
                 self.extend_batch(slot, id);
             }
         }
-        self.end_batch();
+        if self.has_groups() {
+            self.end_batch();
+            waits |= self.restore_deferred_groups();
+        }
         // Congestion must not let a message expire that a consumer was ready for.
         waits || (self.holders.delayed > 0 && context.effects.len() == first_effect)
     }
@@ -512,24 +515,25 @@ impl Delivery {
                 let is_final = self.groups().is_none_or(Groups::is_indexed);
                 return if is_final { Next::Nothing } else { Next::Later };
             };
-            let is_settled = head.message.place.is_settled();
+            let (id, message, requeued) = (head.id, head.message, head.requeued);
+            let is_settled = message.place.is_settled();
             if is_settled || self.has_expired(&head, serve.now.wall) {
-                let id = head.id;
                 let Some(budget) = self.budget.checked_sub(1) else {
                     self.extras.due = Some(serve.now.wall);
-                    return Next::Later;
+                    return self.defer_group();
                 };
                 self.budget = budget;
                 let reason = (!is_settled).then_some(DeathReason::Expired);
                 self.evict(queue, (id, id), reason, serve, context.bodies);
                 continue;
             }
-            let (id, message, requeued) = (head.id, head.message, head.requeued);
             if !requeued && serve.logged && !self.is_reserved(id, queue, context) {
                 return Next::Later;
             }
-            let awaits_drop = has_groups && self.groups().is_some_and(Groups::awaits_drop);
-            if awaits_drop || ((requeued || id < serve.suspect) && self.extras.annotating > 0) {
+            if has_groups && let Some(next) = self.wait_for_drops(message.len as usize) {
+                return next;
+            }
+            if (requeued || id < serve.suspect) && self.extras.annotating > 0 {
                 return Next::Later;
             }
             let (place, len) = (message.place, message.len);

@@ -11,6 +11,7 @@
 //!   applied. Only the group's owner continues after an acknowledgement (rule 25).
 
 mod batches;
+mod deferral;
 mod dropping;
 mod schedule;
 mod slab;
@@ -62,6 +63,8 @@ pub(crate) struct Groups {
     /// The first and the latest message of the current round of `drop-head` and expiry.
     drops: Option<(u64, u64)>,
     dropping: Dropping,
+    /// While the queue is being served, the number of deferred groups that wait for a drop.
+    kept_credit: u64,
     /// See [`Delivery::expiry_time`].
     expiry_paused_at: Option<Time>,
     /// Indexing waits for the disk.
@@ -79,6 +82,7 @@ impl Groups {
             unreadable: RunSet::NONE,
             drops: None,
             dropping: Dropping::default(),
+            kept_credit: 0,
             expiry_paused_at: None,
             is_reading: false,
         }
@@ -143,9 +147,8 @@ impl Groups {
         self.drops = Some((round.map_or(id, |it| it.0), id));
     }
 
-    /// Whether the group whose turn it is has a drop in flight. The queue then waits, because a
-    /// group that loses messages all the time would starve if it were skipped.
-    pub(super) fn awaits_drop(&self) -> bool {
+    /// Whether the group whose turn it is has a drop in flight.
+    fn awaits_drop(&self) -> bool {
         !self.dropping.is_empty()
             && self
                 .schedule

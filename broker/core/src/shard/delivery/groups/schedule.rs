@@ -7,7 +7,8 @@
 //! Invariants:
 //! - A subqueue exists only while it has a ready or a taken message.
 //! - A subqueue has a turn if it has a ready message, unless it is ordered and has a taken one.
-//!   It can then have a turn only for its [`Owner`].
+//!   It can then have a turn only for its [`Owner`]. A turn can be deferred while the queue is
+//!   being served.
 
 use std::cmp::Reverse;
 use std::collections::btree_map::Entry;
@@ -28,6 +29,8 @@ const LARGE: u32 = 16;
 const EXAMINED_MAX: usize = 2048;
 /// The maximum number of messages that are listed for read-ahead.
 const UPCOMING_MAX: usize = 2048;
+/// The maximum number of deferred turns. They cost time whenever the queue is served.
+const DEFERRED_MAX: usize = 64;
 /// The bits of a turn that order the subqueues of one priority.
 const POSITION_BITS: u32 = 56;
 const POSITION: u64 = (1 << POSITION_BITS) - 1;
@@ -125,6 +128,8 @@ pub(super) struct Schedule {
     sizes: BTreeMap<u32, u32>,
     /// The subqueue whose batch the current consumer is receiving.
     batch: Option<u32>,
+    /// The slots and turns that [`Self::defer_first`] has removed.
+    deferred: Vec<(u32, u64)>,
 }
 
 fn pack(number: u64, rank: u8) -> u64 {
@@ -159,6 +164,7 @@ impl Schedule {
             small_sizes: [0; LARGE as usize],
             sizes: BTreeMap::new(),
             batch: None,
+            deferred: Vec::new(),
         }
     }
 
@@ -274,6 +280,30 @@ impl Schedule {
             self.subqueues[slot].owner.take_if(|_| disowns);
             self.set_turn(slot, 0);
         }
+    }
+
+    /// Skips the first group, which must not change until [`Self::restore_deferred`]. Returns false
+    /// if too many groups are deferred.
+    pub(super) fn defer_first(&mut self) -> bool {
+        let Some(slot) = self
+            .current()
+            .filter(|_| self.deferred.len() < DEFERRED_MAX)
+        else {
+            return false;
+        };
+        self.batch = None;
+        self.deferred.push((slot, self.subqueues[slot].turn));
+        self.set_turn(slot, 0);
+        true
+    }
+
+    /// Gives the deferred groups their turns back. Returns false if there were none.
+    pub(super) fn restore_deferred(&mut self) -> bool {
+        let has_deferred = !self.deferred.is_empty();
+        while let Some((slot, turn)) = self.deferred.pop() {
+            self.set_turn(slot, turn);
+        }
+        has_deferred
     }
 
     /// Makes the group of a taken message wait until it has none.

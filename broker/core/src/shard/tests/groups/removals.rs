@@ -86,3 +86,38 @@ fn group_keeps_its_turn_while_an_expiry_is_committed() {
     assert!(take_deliveries(&mut rig).is_empty());
     assert_eq!(delivered(&mut rig), [4]);
 }
+
+#[test]
+fn other_groups_use_all_credit_but_one_while_an_expiry_is_committed() {
+    for mode in [GroupMode::Ordered, GroupMode::OrderedFair] {
+        let mut rig = queue_with(&options(mode, 1), "x");
+        attach(&mut rig, 1, 1);
+        assert_eq!(delivered(&mut rig), [1]);
+        publish(&mut rig, b'a', 0, Some(10));
+        for group in *b"abcd" {
+            publish(&mut rig, group, 0, None);
+        }
+        rig.commit();
+        rig.pass(10);
+        rig.flush();
+        attach(&mut rig, 2, 3);
+        rig.flush();
+        assert_eq!(take_deliveries(&mut rig), [(2, 4), (2, 5)]);
+        assert_eq!(delivered(&mut rig), [3]);
+    }
+}
+
+#[test]
+fn expiry_of_a_long_backlog_does_not_stop_another_group() {
+    let mut rig = queue_with(&options(GroupMode::OrderedFair, 1), "x");
+    attach(&mut rig, 1, 1);
+    assert_eq!(delivered(&mut rig), [1]);
+    publish(&mut rig, b'a', 0, Some(10));
+    publish(&mut rig, b'b', 0, None);
+    (0..60_000).for_each(|_| publish(&mut rig, b'a', 0, Some(10)));
+    rig.commit();
+    rig.pass(10);
+    settle(&mut rig, 1, 1, Verdict::Ack);
+    rig.flush();
+    assert_eq!(take_deliveries(&mut rig), [(1, 3)]);
+}
