@@ -75,7 +75,13 @@ impl Client {
             publisher: group,
             seq: self.published,
         };
-        self.unconfirmed.insert(key.seq, key);
+        let may_expire = queue == ORDERED && key.seq.is_multiple_of(2);
+        let mut properties = Properties::EMPTY.edit();
+        if let Some(ttl) = ledger.ttl.filter(|_| may_expire) {
+            properties = properties.expiration(ShortStr::truncated(ttl));
+        } else {
+            self.unconfirmed.insert(key.seq, key);
+        }
         let output = &mut self.socket.output;
         BasicPublish {
             exchange: ShortStr::truncated(""),
@@ -87,7 +93,7 @@ impl Client {
         let headers = FieldTable::new()
             .with("group", i64::from(group))
             .with("copy", i64::from(group) + 1);
-        let properties = Properties::EMPTY.edit().headers_from(&headers).finish();
+        let properties = properties.headers_from(&headers).finish();
         let properties = Properties::from_raw(&properties);
         content::encode(
             output,

@@ -17,7 +17,10 @@ pub(super) type Checked = Result<(), (&'static str, String)>;
 #[derive(Default)]
 pub(super) struct Ledger {
     pub(super) batch_size: u16,
+    /// The TTL of every second message of the ordered queue, in milliseconds.
+    pub(super) ttl: Option<&'static str>,
     pub(super) published: u64,
+    /// Messages with a TTL are omitted. They need not arrive, but must not follow a later one.
     pub(super) confirmed: BTreeSet<MessageKey>,
     pub(super) acknowledged: BTreeSet<MessageKey>,
     /// The clients that have ever received each message.

@@ -52,6 +52,7 @@ pub fn run_groups(seed: u64, trace: Trace) -> Report {
         cluster,
         ledger: Ledger {
             batch_size,
+            ttl: [None, None, Some("5"), Some("100")][(seed % 4) as usize],
             ..Ledger::default()
         },
         clients: Vec::new(),
