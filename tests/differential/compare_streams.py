@@ -18,13 +18,14 @@ from stream_client import (
     sized,
     sub_batch,
     text,
+    timestamp,
 )
 
 Cases = Iterator[tuple[str, object]]
 PERMISSIONS = ("configure", "write", "read")
 ARGUMENTS = {
-    "max-age": ("7D", "60s", "7", "other"),
-    "max-length-bytes": ("1000000", "-1"),
+    "max-age": ("7D", "60s", "0s", "7", "other"),
+    "max-length-bytes": ("1000000", "0", "-1"),
     "stream-max-segment-size-bytes": ("1000000", "4000000000"),
     "stream-filter-size-bytes": ("16", "15", "256"),
     "initial-cluster-size": ("1", "0"),
@@ -58,10 +59,13 @@ def reader(stream: str, start: bytes) -> Client:
 
 
 def logins() -> Cases:
+    table = b"\x05LOGINS" + sized(b"guest") + b"\x08PASSWORDS" + sized(b"guest")
+    yield "anonymous login", Client().authenticate("guest", mechanism="ANONYMOUS")
     yield "unknown vhost", Client().open("guest", "missing")
     yield "renewal", connect().authenticate("guest")
     yield "renewal as another user", connect().authenticate("no-read")
-    yield "renewal with another mechanism", connect().authenticate("guest", mechanism="ANONYMOUS")
+    yield "renewal with another mechanism", connect().code(Key.AUTHENTICATE, text("AMQPLAIN") + sized(table))
+    yield "renewal with an unknown mechanism", connect().authenticate("guest", mechanism="OTHER")
     yield "wrong password", Client().authenticate("guest", "wrong")
 
 
@@ -112,9 +116,15 @@ def numbers() -> Cases:
     users = [publisher("numbers"), reader("numbers", NEXT)]
     client.call(Key.DELETE, text("numbers"))
     yield "deleted stream", [it.receive(Key.METADATA_UPDATE).read().hex() for it in users]
+    yield "publish to a deleted stream", users[0].publish(1, sized(b"a"), Key.PUBLISH_ERROR)
 
 
 def deduplication() -> Cases:
+    client = publisher("gap", "name")
+    yield "confirms after a gap", [client.publish(it, sized(b"%d" % it)) for it in (1, 3, 2, 4)]
+    yield "messages after a gap", reader("gap", FIRST).read_until("4")
+    client.call(Key.DELETE, text("gap"))
+    yield "named publish to a deleted stream", client.publish(5, sized(b"a"), Key.PUBLISH_ERROR)
     for seed in range(6):
         generator = random.Random(seed)
         stream = f"ids-{seed}"
@@ -131,8 +141,10 @@ def positions() -> Cases:
     for number, entry in enumerate([sized(b"a"), sub_batch(b"b", b"c"), sized(b"d")]):
         client.publish(number, entry)
     starts = {"first": FIRST, "last": LAST, "next": NEXT, "1": offset(1), "the middle of a sub-batch": offset(2)}
+    starts |= {"an offset after the end": offset(5), "time 0": timestamp(0), "a future time": timestamp(1 << 42)}
     readers = {name: reader("positions", start) for name, start in starts.items()}
-    client.publish(3, sized(b"end"))
+    client.publish(3, sized(b"e"))
+    client.publish(4, sized(b"end"))
     for name, subscriber in readers.items():
         yield f"start at {name}", subscriber.read_until("end")
     client.send(Key.STORE_OFFSET, text("name", "positions") + bytes(8))

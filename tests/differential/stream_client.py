@@ -68,6 +68,10 @@ def offset(number: int) -> bytes:
     return struct.pack(">HQ", 4, number)
 
 
+def timestamp(millis: int) -> bytes:
+    return struct.pack(">Hq", 5, millis)
+
+
 def sub_batch(*messages: bytes) -> bytes:
     plain = b"".join(map(sized, messages))
     return struct.pack(">BHI", GZIP_SUB_BATCH, len(messages), len(plain)) + sized(gzip.compress(plain))

@@ -141,14 +141,15 @@ impl StreamSession {
         data: &[u8],
         cx: &mut StepContext<'_, '_>,
     ) -> Result<(), (Code, &'static str)> {
+        if self.handshake.mechanism.is_some_and(|it| it.name() != name) {
+            return Err((Code::MECHANISM_CHANGED, "the SASL mechanism cannot change"));
+        }
         let offered = self.client.mechanisms().find(|it| it.name() == name);
         let mechanism = offered.ok_or((Code::UNSUPPORTED_MECHANISM, "unknown SASL mechanism"))?;
         let credentials = mechanism.credentials(data);
         let credentials = credentials.map_err(|_| (Code::SASL_ERROR, "malformed SASL response"))?;
         let user = String::from_utf8_lossy(credentials.user).into_owned();
-        if *self.handshake.mechanism.get_or_insert(mechanism) != mechanism {
-            return Err((Code::MECHANISM_CHANGED, "the SASL mechanism cannot change"));
-        }
+        self.handshake.mechanism = Some(mechanism);
         if self.client.is_open() {
             // A token names its user itself, and the renewal compares that user.
             let names_user = !user.is_empty() && !is_token(credentials.password);

@@ -31,6 +31,19 @@ fn renewal_cannot_change_the_user() {
 }
 
 #[test]
+fn renewal_cannot_change_the_mechanism_even_to_an_unknown_one() {
+    for mechanism in ["AMQPLAIN", "OTHER"] {
+        let (mut node, client) = Node::start();
+        let renewal = Frame::Authenticate {
+            id: 1,
+            mechanism,
+            data: &[],
+        };
+        node.expect(client, &renewal, Code::MECHANISM_CHANGED);
+    }
+}
+
+#[test]
 fn bad_frame_closes_only_its_connection() {
     let (mut node, bystander) = Node::start();
     let early = encode(&declare(""));
