@@ -68,4 +68,19 @@ impl Run {
         self.offset += 1;
         self.bytes.advance(size);
     }
+
+    /// A packed block whose bytes end after its first message.
+    #[cfg(test)]
+    pub(crate) fn truncated(offset: u64, end: u64, message: &[u8]) -> Self {
+        let mut bytes = 0_u64.to_le_bytes().to_vec();
+        bytes.extend_from_slice(&(message.len() as u32).to_le_bytes());
+        bytes.extend_from_slice(message);
+        Self {
+            offset,
+            end,
+            time: Time(0),
+            format: Format::Packed,
+            bytes: bytes.into(),
+        }
+    }
 }

@@ -2,6 +2,7 @@
 
 mod connecting;
 mod consuming;
+mod corruption;
 mod managing;
 mod publishing;
 
