@@ -1694,7 +1694,7 @@ pub struct PublishingId {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ImportPublishingIdsResponse {
-    /// The number of producers that had no ID yet.
+    /// The number of producers that now have the requested ID.
     #[prost(uint64, tag = "1")]
     pub imported: u64,
 }

@@ -384,13 +384,15 @@ impl Delivery {
             self.index_groups(queue, serve.now.wall, context.bodies);
         }
         self.budget = EXPIRED_PER_STEP;
+        let first_effect = context.effects.len();
         let waits = self.suspended
             || self.serve_gets(queue, serve, sessions, context)
             || self.serve_consumers(queue, serve, &mut parking, context);
         if !waits {
             self.end_ttl_exemption(queue);
         }
-        if self.has_groups() {
+        // A pause also covers the read of the next body, or a group on disk would never deliver.
+        if self.has_groups() && (!self.suspended || context.effects.len() > first_effect) {
             self.resume_expiry(queue);
         }
         if !self.holders.extras.drains.is_empty() {

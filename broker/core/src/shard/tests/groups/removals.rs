@@ -121,3 +121,20 @@ fn expiry_of_a_long_backlog_does_not_stop_another_group() {
     rig.flush();
     assert_eq!(take_deliveries(&mut rig), [(1, 3)]);
 }
+
+#[test]
+fn message_after_an_expiry_does_not_expire_while_its_body_is_read() {
+    let mut rig = queue_with(&ordered(), "");
+    for ttl in [10, 20, 5000] {
+        publish(&mut rig, b'a', 0, Some(ttl));
+    }
+    rig.commit();
+    rig.store.cold = true;
+    attach(&mut rig, 1, 0);
+    for _ in 0..2 {
+        rig.pass(10);
+        assert!(delivered(&mut rig).is_empty());
+    }
+    rig.warm();
+    assert_eq!(delivered(&mut rig), [2]);
+}
