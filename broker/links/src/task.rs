@@ -152,7 +152,7 @@ impl Task {
     }
 
     fn execute(&mut self, effect: Effect) {
-        let Launch { broker, spec, .. } = &self.launch;
+        let (broker, spec) = (&self.launch.broker, &self.launch.spec);
         match effect {
             Effect::Connect(end, uri) => {
                 self.launch.status.set_uri(end, &uri);
