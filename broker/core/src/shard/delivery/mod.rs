@@ -250,9 +250,12 @@ impl Delivery {
 
     /// Whether a consumer or a get could take a message now.
     pub(crate) fn has_demand(&self) -> bool {
-        !self.suspended
-            && !self.closing
-            && (self.holders.has_demand() || !self.extras.gets.is_empty())
+        !self.suspended && self.is_awaited()
+    }
+
+    /// Whether a get or a consumer with credit waits, possibly for the disk.
+    fn is_awaited(&self) -> bool {
+        !self.closing && (self.holders.has_demand() || !self.extras.gets.is_empty())
     }
 
     /// Whether a new `Delivery` would be equivalent.

@@ -292,13 +292,13 @@ impl Delivery {
     pub(super) fn expiry_time(&self, now: Time) -> Time {
         let paused_at = self.groups().and_then(|it| it.expiry_paused_at);
         paused_at
-            .filter(|it| *it <= now && self.has_demand())
+            .filter(|it| *it <= now && self.is_awaited())
             .unwrap_or(now)
     }
 
     /// Records that messages have expired, which may have blocked their groups.
     pub(super) fn pause_expiry(&mut self, queue: &Queue, now: Time) {
-        let is_awaited = self.open_drops(queue).is_some() && self.has_demand();
+        let is_awaited = self.open_drops(queue).is_some() && self.is_awaited();
         let paused_at = is_awaited.then(|| self.expiry_time(now));
         if let Some(groups) = self.groups_mut() {
             groups.expiry_paused_at = paused_at;
