@@ -585,10 +585,18 @@ impl Delivery {
     /// Removes the next message from the order of delivery. `is_held` is false for an auto-ack.
     #[inline]
     fn advance(&mut self, id: u64, requeued: bool, is_held: bool) {
-        let Some(extras) = self.extras.allocated_mut() else {
+        let extras = self.extras.allocated();
+        if extras.is_some_and(|it| requeued || !it.levels.is_empty() || it.groups.is_some()) {
+            self.advance_out_of_order(id, requeued, is_held);
+        } else {
             self.cursor = id + 1;
-            return;
-        };
+        }
+    }
+
+    /// Like [`Self::advance`], if the delivery order may differ from the order of arrival.
+    #[inline(never)]
+    fn advance_out_of_order(&mut self, id: u64, requeued: bool, is_held: bool) {
+        let extras = &mut *self.extras;
         let was_listed = (requeued && extras.requeued.remove(id))
             || (!extras.levels.is_empty() && extras.levels.remove(id));
         if let Some(groups) = &mut extras.groups {

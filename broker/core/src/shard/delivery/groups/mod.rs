@@ -289,6 +289,7 @@ impl Delivery {
     /// The time up to which messages have expired. It does not advance while a consumer waits for
     /// the commit of an expiry. Otherwise a busy group's next message would expire during each
     /// commit, and the group would never deliver.
+    #[inline(never)]
     pub(super) fn expiry_time(&self, now: Time) -> Time {
         let paused_at = self.groups().and_then(|it| it.expiry_paused_at);
         paused_at
