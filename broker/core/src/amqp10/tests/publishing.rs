@@ -306,30 +306,28 @@ fn rejection_names_the_queue_of_its_link() {
     }
 }
 
-#[test]
-fn full_vhost_rejects_messages_and_keeps_the_link() {
+fn sender_in_full_vhost(product: &'static str) -> Rig {
     let mut periods = Periods::default();
     let mut rig = Rig::with(|rig| {
-        rig.product = "QpidJMS";
+        rig.product = product;
         periods = Periods::start(&mut rig.world, Quota::StoredBytes, Some(10));
     });
     rig.sender(0, "/queues/q1");
     assert_eq!(rig.transfer(0, &data(b"a")), ["accepted 0-0"]);
     periods.measure(&rig.world);
+    rig
+}
+
+#[test]
+fn full_vhost_rejects_messages_and_keeps_the_link() {
+    let mut rig = sender_in_full_vhost("QpidJMS");
     assert_eq!(rig.transfer(0, &data(b"b")), ["rejected 1-1"]);
     assert_eq!(rig.world.take_rejected(rig.client), ["not-stored 1"]);
 }
 
 #[test]
 fn full_vhost_makes_a_shovel_wait_so_that_it_keeps_its_order() {
-    let mut periods = Periods::default();
-    let mut rig = Rig::with(|rig| {
-        rig.product = "Warren";
-        periods = Periods::start(&mut rig.world, Quota::StoredBytes, Some(10));
-    });
-    rig.sender(0, "/queues/q1");
-    assert_eq!(rig.transfer(0, &data(b"a")), ["accepted 0-0"]);
-    periods.measure(&rig.world);
+    let mut rig = sender_in_full_vhost("Warren");
     assert!(rig.transfer(0, &data(b"b")).is_empty());
     quotas::set(&mut rig.world, Quota::StoredBytes, None);
     rig.world.wait_ms(1000);
