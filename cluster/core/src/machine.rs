@@ -47,6 +47,11 @@ pub trait Bodies {
     fn peek(&mut self, place: BodyLocation, len: u32) -> Option<Bytes> {
         self.get(place, len)
     }
+    /// Like `get`, for a range that covers several bodies and the bytes between them. If the store
+    /// does not have it in one buffer, the caller gets each body separately.
+    fn get_range(&mut self, _place: BodyLocation, _len: u32) -> Option<Bytes> {
+        None
+    }
     /// Requests the body of message `id` after `get` has failed. The lane reads it with read-ahead,
     /// and then calls [`Machine::resume`] with `key`. Repeating a request is harmless.
     ///

@@ -32,6 +32,8 @@ use crate::shard::stream::{
 const FIRST_PAGE_MESSAGES: u32 = 128;
 const PAGE_MESSAGES_MAX: u32 = 8192;
 const PAGE_BYTES_MAX: usize = 256 << 10;
+/// A page exceeds its size by up to a block. As one chunk, it needs one credit and one buffer.
+const CHUNK_BYTES_MAX: usize = 2 * PAGE_BYTES_MAX;
 /// The size that the pages of all subscriptions of a connection share.
 const CONNECTION_BYTES: usize = 4 << 20;
 /// Clients show a chunk's timestamp for all its messages, so a chunk spans at most this time.
@@ -225,7 +227,7 @@ impl Reader {
         let mut count = 0;
         let mut bytes = 0;
         while count < u64::from(PAGE_MESSAGES_MAX)
-            && bytes < PAGE_BYTES_MAX
+            && bytes < CHUNK_BYTES_MAX
             && let Some(run) = self.page.front_mut()
             && let Some((time, message, size)) = run.front()
         {

@@ -77,6 +77,10 @@ impl machine::Bodies for View<'_> {
         found.or_else(|| self.store.get(place, len))
     }
 
+    fn get_range(&mut self, place: BodyLocation, len: u32) -> Option<Bytes> {
+        self.store.extents.get(place, len)
+    }
+
     fn want(&mut self, key: u64, id: u64, place: BodyLocation, len: u32) -> bool {
         // An unlogged body that is not in memory has been released, and cannot be read from
         // anywhere.

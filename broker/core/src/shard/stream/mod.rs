@@ -10,6 +10,7 @@
 //! - `leader`: handles the other requests. `upkeep` proposes packing and retention.
 //! - `append`: publishes of the stream protocol. `coordinator` runs its consumer groups.
 
+mod adjacent;
 mod append;
 mod apply;
 pub(super) mod backup;

@@ -13,6 +13,7 @@ use warren_cluster_core::ids::{Instant, Time};
 use warren_cluster_core::machine::{Context, Malformed};
 use warren_cluster_core::read::Reader;
 
+use super::adjacent::Adjacent;
 use super::block;
 use super::request::{
     Entry, Position, Read, Requester, Source, StreamAnswer, StreamInput, StreamRequest,
@@ -232,6 +233,10 @@ fn read_page(
         offset = offset.max(block.map_or(stream.next, |block| block.first));
     }
     let mut blocks = stream.blocks_from(offset);
+    let adjacent = read
+        .takes_runs()
+        .then(|| Adjacent::get(blocks.clone(), read.bytes, bodies));
+    let adjacent = adjacent.flatten();
     let mut stopped = Progress::AtEnd;
     while !page.is_full()
         && let Some(block) = blocks.next()
@@ -240,7 +245,8 @@ fn read_page(
             first: block.first,
             last: block.end() - 1,
         });
-        let Some(bytes) = bodies.get(block.place, block.len) else {
+        let shared = adjacent.as_ref().and_then(|it| it.block(block));
+        let Some(bytes) = shared.or_else(|| bodies.get(block.place, block.len)) else {
             // The next block is requested even if the page has messages, so that the disk works
             // while they are delivered.
             stopped = corrupt;
@@ -272,6 +278,12 @@ fn read_page(
         true => StreamAnswer::Page { entries, next },
         false => StreamAnswer::Runs { runs, next },
     })
+}
+
+impl Read {
+    fn takes_runs(&self) -> bool {
+        self.accepts_runs && self.filter.is_none() && self.from.not_before == Time(0)
+    }
 }
 
 impl Page<'_> {
@@ -323,8 +335,7 @@ impl Page<'_> {
         }
         self.examined += OVERHEAD_BYTES;
         // The condition is the same for all blocks, so a page never has both entries and runs.
-        let read = self.read;
-        if read.accepts_runs && read.filter.is_none() && read.from.not_before == Time(0) {
+        if self.read.takes_runs() {
             return self.take_run(block, bytes, offset, reader);
         }
         while offset < block.end() && !self.is_full() {
