@@ -26,6 +26,8 @@ const SPARE_BYTES: usize = 16 * 1024 * 1024;
 const WAITING_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// The thread collects allocations for this long, so that it is not woken for each one.
 const BATCH_DELAY: Duration = Duration::from_millis(10);
+/// The end of each heap may keep this much free memory. It covers the buffers of one turn.
+const HEAP_END_BYTES: usize = 4 * 1024 * 1024;
 /// One in this many small allocations is counted, so that threads rarely write to the counter.
 const SAMPLE: usize = 64;
 
@@ -122,6 +124,7 @@ impl Allocator {
     /// Starts the thread that releases pages. Call this once. The thread has normal priority,
     /// because other threads wait for the allocator's lock while it frees memory.
     pub fn start(&'static self) -> std::io::Result<()> {
+        raise_trim_threshold();
         let named = thread::Builder::new().name("warren-pages".to_owned());
         let started = named.spawn(|| {
             let releaser = self.releaser.wait();
@@ -208,6 +211,16 @@ fn weight(address: usize, bytes: usize) -> usize {
         // glibc adds a header of 8 bytes, and rounds up.
         (bytes + 8).next_multiple_of(16).max(32) * SAMPLE
     }
+}
+
+/// Keeps glibc from shrinking a heap after each batch of messages, and growing it for the next one.
+///
+/// Its threshold is twice the largest mapped allocation that has been freed. Setting the threshold
+/// with `mallopt` would end that adaptation, which large messages need.
+fn raise_trim_threshold() {
+    drop(std::hint::black_box(Vec::<u8>::with_capacity(
+        HEAP_END_BYTES / 2,
+    )));
 }
 
 /// Releases the pages at the end of the calling thread's heap, before that thread exits.
@@ -301,6 +314,24 @@ mod tests {
         allocator.taken(LARGE_BYTES - 1, LARGE_BYTES);
         assert!(!allocator.is_surplus(LARGE_BYTES));
         assert!(!allocator.is_surplus(LARGE_BYTES - 1));
+    }
+
+    #[test]
+    #[cfg(target_env = "gnu")]
+    fn buffers_of_repeated_batches_cause_no_further_page_faults() {
+        // SAFETY: all zeros are a valid `rusage`, and the call writes only to it.
+        let faults = || unsafe {
+            let mut usage: libc::rusage = std::mem::zeroed();
+            assert_eq!(libc::getrusage(libc::RUSAGE_THREAD, &raw mut usage), 0);
+            usage.ru_minflt
+        };
+        raise_trim_threshold();
+        let before = faults();
+        for _ in 0..200 {
+            std::hint::black_box([(); 4].map(|()| vec![1_u8; 256 << 10]));
+        }
+        // One batch has 256 pages.
+        assert!(faults() - before < 20 * 256);
     }
 
     #[test]
