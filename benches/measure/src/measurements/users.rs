@@ -57,6 +57,7 @@ fn rows(users: f64, messages: f64, memory: f64) -> Vec<Row> {
         ("broadcast, s", "broadcast", "/seconds", 1.0),
         ("broadcast: CPU time, s", "broadcast", CPU, 1.0),
         ("broadcast: slowest unrelated confirm, ms", "broadcast", UNRELATED, 1e3),
+        ("broadcast: slowest unrelated delivery, ms", "broadcast", DELIVERY, 1e3),
         ("broadcast: peak memory, MiB", "broadcast", PEAK, MIB),
         ("broadcast: peak memory, % of steady", "broadcast", PEAK, memory / 100.0),
         ("reconnect storm, s", "reconnect", "/seconds", 1.0),
