@@ -134,10 +134,19 @@ mod tests {
     }
 
     #[test]
+    fn error_for_a_negative_delay_names_the_valid_range() {
+        for line in ["zones --sync-ms -1", "--round-trip-ms -0.5 zones"] {
+            let error = parse(line).err().unwrap().to_string();
+            assert!(error.contains("from 0 to 1000"), "{error}");
+        }
+    }
+
+    #[test]
     fn invalid_value_or_flag_of_another_measurement_is_refused() {
         for line in [
             "tls --rounds 0",
             "tls --fast --dist",
+            "zones --seconds 0",
             "zones --sync-ms=-1",
             "zones --round-trip-ms NaN",
             "scale-out --nodes 3,0",

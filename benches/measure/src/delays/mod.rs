@@ -29,9 +29,11 @@ static INSTALLED: OnceLock<(Delays, PathBuf)> = OnceLock::new();
 pub(crate) struct Delays {
     /// Add this time to each round trip between nodes [default: none; `zones`: 2; `regions`: 60]
     #[arg(long = "round-trip-ms", global = true, value_name = "MS", value_parser = parse_millis)]
+    #[arg(allow_negative_numbers = true)]
     round_trip: Option<Duration>,
     /// Add this time to each sync of a broker [default: none; `zones` and `regions`: 1]
     #[arg(long = "sync-ms", global = true, value_name = "MS", value_parser = parse_millis)]
+    #[arg(allow_negative_numbers = true)]
     sync: Option<Duration>,
 }
 

@@ -35,6 +35,7 @@ pub(crate) struct Options {
     only: Vec<String>,
     /// How long a throughput or latency load is measured, after a warm-up of half that time
     #[arg(long, value_name = "N", default_value_t = 10)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     seconds: u32,
     /// Also measure this earlier `warren`. Targets refer to version 0.3.0, or to 0.4.0 in `zones`
     #[arg(long, value_name = "FILE")]
