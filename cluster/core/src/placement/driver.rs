@@ -178,13 +178,20 @@ impl Driver {
             let since = self.led_since.get(&leadership).copied().unwrap_or(now);
             let is_early = now.0 < since.0 + LEADERSHIP_KEPT_MILLIS
                 || is_too_busy(to.node(), *shard, view.led);
-            let must_wait = (is_early && !must_yield)
+            let must_wait = (is_early && (!must_yield || self.keeps_returning(*shard)))
                 || (!is_impaired && now.0 + TRANSFER_BURST_MILLIS < self.moved_at.0);
             waits |= must_wait;
             !must_wait && self.begin_transfer(leadership, view, now)
         });
         let is_busy = waits || !steps.is_empty() || !are_settled(view.directory, view.led.iter());
         Steps { steps, is_busy }
+    }
+
+    /// Whether this node has recently transferred a shard's leadership twice. Two nodes can each
+    /// regard only the other as healthy, and would pass it back and forth without a pause.
+    fn keeps_returning(&self, shard: ShardId) -> bool {
+        let terms = (shard, Term(0))..=(shard, Term(u64::MAX));
+        self.transferred.range(terms).count() >= 2
     }
 
     /// Records an attempt to transfer a leadership. Returns false if it was already offered

@@ -191,6 +191,18 @@ fn leadership_leaves_a_bad_disk_immediately_and_does_not_move_to_one() {
 }
 
 #[test]
+fn impaired_node_pauses_before_it_transfers_a_leadership_that_keeps_returning() {
+    let mut world = World::new();
+    let mut led = world.want_second();
+    led.health.impaired = Vec::from_iter(led.replica);
+    let later = 600 + LEADERSHIP_KEPT_MILLIS;
+    for (term, now, transfers) in [(1, 0, 1), (3, 300, 1), (5, 600, 0), (5, later, 1)] {
+        led.leader = Some((Term(term), FIRST));
+        assert_eq!(world.transfers(&led, None, now), transfers, "at {now}");
+    }
+}
+
+#[test]
 fn transfer_of_many_consumers_delays_the_next_transfer() {
     let mut world = World::new();
     let mut led = world.want_second();
