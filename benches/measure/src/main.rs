@@ -96,6 +96,11 @@ fn main() -> ExitCode {
     }
 }
 
+/// Without this check, a wrong path would be noticed only after the first load.
+fn existing_file(path: &str) -> std::io::Result<PathBuf> {
+    std::fs::canonicalize(path)
+}
+
 #[cfg(test)]
 mod tests {
     use clap::CommandFactory as _;
@@ -147,6 +152,7 @@ mod tests {
             "tls --rounds 0",
             "tls --fast --dist",
             "zones --seconds 0",
+            "zones --baseline missing/warren",
             "zones --sync-ms=-1",
             "zones --round-trip-ms NaN",
             "scale-out --nodes 3,0",

@@ -42,7 +42,7 @@ pub(crate) struct Options {
     #[arg(long, value_name = "N", default_value_t = 1_000_000)]
     stored: u64,
     /// Compare the rates of AMQP and of MQTT at QoS 0 with those of this earlier `warren`
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = crate::existing_file)]
     baseline: Option<PathBuf>,
 }
 

@@ -38,7 +38,7 @@ pub(crate) struct Options {
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     seconds: u32,
     /// Also measure this earlier `warren`. Targets refer to version 0.3.0, or to 0.4.0 in `zones`
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = crate::existing_file)]
     baseline: Option<PathBuf>,
     /// Do not measure RabbitMQ, even if it is installed
     #[arg(long)]
