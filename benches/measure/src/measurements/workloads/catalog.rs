@@ -105,7 +105,7 @@ pub(super) const CHECKED: &[Workload] = &[
         ("10 publishers, consumers and queues", RATE, Times(10.0)),
     ]),
     // The consumer drains a backlog, so that it does not compete with a publisher for the CPU.
-    one_node("backlog --confirm 1000 --ack each --prefetch 1 --messages 20000", &[
+    one_node("backlog --confirm 1000 --ack each --prefetch 1 --messages 250000", &[
         ("draining a backlog with prefetch 1", DRAINED, Times(8.0)),
     ]),
     one_node("throughput --confirm 1000 --ack each --prefetch 1 --max-queued 2000", &[

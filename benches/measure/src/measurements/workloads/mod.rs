@@ -53,8 +53,8 @@ pub(crate) struct Options {
 pub(crate) struct CheckedOptions {
     #[command(flatten)]
     options: Options,
-    /// The size of a backlog
-    #[arg(long, value_name = "N", default_value_t = 400_000)]
+    /// The size of a backlog. RabbitMQ gets a twentieth of a large one, which takes about as long
+    #[arg(long, value_name = "N", default_value_t = 5_000_000)]
     messages: u64,
     /// Also measure this running broker, with the workloads for one node except dead-lettering
     #[arg(long, value_name = "URI")]
@@ -272,6 +272,9 @@ impl<'a> Comparison<'a> {
         if workload.compares_replicas {
             return replicas::run(binary, &flags, queue_type, broker);
         }
+        if broker.is_rabbitmq() {
+            flags = with_smaller_backlog(&flags);
+        }
         flags += queue_type;
         if self.checked.is_none() {
             return run_unchecked(binary, &flags, broker);
@@ -307,6 +310,21 @@ impl Bench<'_> {
         }
         Ok(self.rabbitmq.as_ref())
     }
+}
+
+/// RabbitMQ would need many minutes for a backlog that keeps Warren busy for ten seconds.
+fn with_smaller_backlog(flags: &str) -> String {
+    let mut words = flags
+        .split_whitespace()
+        .skip_while(|it| *it != "--messages");
+    let Some(size) = words.nth(1).and_then(|it| it.parse::<u64>().ok()) else {
+        return flags.to_owned();
+    };
+    let smaller = (size / 20).max(size.min(50_000));
+    flags.replace(
+        &format!("--messages {size}"),
+        &format!("--messages {smaller}"),
+    )
 }
 
 /// Sets a policy that dead-letters all messages of the queue.
@@ -370,7 +388,10 @@ mod tests {
                 "1000 --durable --persistent --warmup 1.5 --time 3",
             ),
             ("replaying", "first --durable --persistent --messages 7"),
-            ("with prefetch 1", "--messages 20000 --durable --persistent"),
+            (
+                "with prefetch 1",
+                "--messages 250000 --durable --persistent",
+            ),
             ("queued, on three", "12 --durable --persistent --time 3"),
             ("transient", "--size 16 --warmup 1.5 --time 3"),
             (
@@ -383,6 +404,15 @@ mod tests {
         }
         let churn = options(&["cycles"]).options;
         assert_eq!(flags(on_one_node(&churn).unwrap()), "churn --time 10");
+    }
+
+    #[test]
+    fn only_large_backlogs_are_smaller_for_rabbitmq() {
+        for (size, smaller) in [(5_000_000, 250_000), (250_000, 50_000), (200, 200)] {
+            let flags = |size: u64| format!("backlog --messages {size} --confirm 200");
+            assert_eq!(with_smaller_backlog(&flags(size)), flags(smaller));
+        }
+        assert_eq!(with_smaller_backlog("fanout"), "fanout");
     }
 
     #[test]
