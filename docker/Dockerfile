@@ -12,9 +12,14 @@ ENV RUSTUP_TOOLCHAIN=1.95.0 \
     CARGO_TERM_COLOR=never
 WORKDIR /src
 COPY . .
+# Published images set this to "true". They are faster, but are compiled twice.
+ARG PROFILE_GUIDED=false
 # Group 0 may write the volumes, because OpenShift runs containers as a random user of that group.
 # /run/warren is for a volume with a bootstrap token that nodes share.
-RUN cargo build --profile dist --locked --package warren \
+RUN if [ "$PROFILE_GUIDED" = true ]; then \
+        rustup component add llvm-tools && set -- xtask/profile-guided.sh target/dist/warren; \
+    fi \
+    && "$@" cargo build --profile dist --locked --package warren \
     && install -D -m 0755 target/dist/warren /out/usr/local/bin/warren \
     && install -D -m 0755 docker/rabbitmq-entrypoint.sh /entrypoint/docker-entrypoint.sh \
     && install -d -m 0770 -o 10001 -g 0 /out/var/lib/warren /out/run/warren

@@ -44,7 +44,7 @@ jobs:
           if-no-files-found: error
 
   images:
-    timeout-minutes: 90
+    timeout-minutes: 150
     strategy:
       matrix:
         include:
@@ -57,8 +57,8 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - run: docker build -f docker/Dockerfile -t "$IMAGE" .
-      - run: docker build -f docker/Dockerfile --target rabbitmq -t "$IMAGE-rabbitmq" .
+      - run: docker build --build-arg PROFILE_GUIDED=true -f docker/Dockerfile -t "$IMAGE" .
+      - run: docker build --build-arg PROFILE_GUIDED=true -f docker/Dockerfile --target rabbitmq -t "$IMAGE-rabbitmq" .
       - name: Start both images and send messages
         timeout-minutes: 5
         run: |

@@ -14,7 +14,7 @@ PYTHON = [path for path in source_files(*DIRECTORIES) if path.suffix == ".py"]
 
 
 def test_shell_scripts_pass_shellcheck() -> None:
-    files = source_files("deploy", "docker", ".ci", "tests/deploy", "tests/kubernetes")
+    files = source_files("deploy", "docker", ".ci", "xtask", "tests/deploy", "tests/kubernetes")
     scripts = [path for path in files if path.suffix == ".sh" or re.match(rb"#!.*sh\n", path.read_bytes())]
     run("shellcheck", *scripts)
 

@@ -58,10 +58,16 @@ impl Call {
     }
 
     /// Runs the command at the lowest CPU priority.
-    pub fn niced(mut self) -> Self {
-        let program = std::mem::replace(&mut self.program, "nice".into());
-        let front = ["-n", "19", &program.to_string_lossy()].map(str::to_owned);
-        self.args.splice(..0, front);
+    pub fn niced(self) -> Self {
+        self.wrapped("nice", &["-n", "19"])
+    }
+
+    /// Passes the command to another program, after that program's own arguments.
+    pub fn wrapped(mut self, wrapper: impl AsRef<Path>, args: &[&str]) -> Self {
+        let program = std::mem::replace(&mut self.program, wrapper.as_ref().into());
+        self.args.insert(0, program.to_string_lossy().into_owned());
+        self.args
+            .splice(..0, args.iter().map(|it| (*it).to_owned()));
         self
     }
 

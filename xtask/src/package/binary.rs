@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, bail, ensure};
 use xtask_call::Call;
 
-use super::text;
 use super::toolchain::{self, Target};
+use super::{PROFILE, text};
 use crate::workspace::Workspace;
 
 pub(super) struct Binary {
@@ -20,10 +20,17 @@ impl Binary {
     pub(super) fn build(workspace: &Workspace, target: Target, profile: &str) -> Result<Self> {
         let triple = target.triple();
         let build = toolchain::cargo(workspace, "build", &triple, "")?;
-        build.args(["--profile", profile]).run()?;
+        let mut build = build.args(["--profile", profile]);
         let profile = if profile == "dev" { "debug" } else { profile };
         let directory = toolchain::directory(workspace).join(triple).join(profile);
-        Self::inspect(&directory.join("warren"))
+        let path = directory.join("warren");
+        // Under an emulator, `warren dev` could not start the nodes for the sample loads.
+        if profile == PROFILE && target.emulator().is_none() {
+            let script = workspace.root.join("xtask/profile-guided.sh");
+            build = build.wrapped(script, &[&text(&path)]);
+        }
+        build.run()?;
+        Self::inspect(&path)
     }
 
     pub(super) fn inspect(path: &Path) -> Result<Self> {
