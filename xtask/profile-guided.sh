@@ -71,7 +71,8 @@ run_loads() {
     load stream 5552 throughput "${short[@]}"
 }
 
-RUSTFLAGS="${RUSTFLAGS:-} -Cprofile-generate=$scratch/unused" "$@"
+# Zig cannot link the profiler's runtime, so the first build uses the system's linker.
+RUSTFLAGS="${RUSTFLAGS:-} -Cprofile-generate=$scratch/unused -Clinker=cc" "$@"
 for nodes in 1 3; do
     start_cluster $nodes
     run_loads
