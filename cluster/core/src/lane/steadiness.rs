@@ -136,14 +136,17 @@ impl Steadiness {
         reports(one, other) || reports(other, one)
     }
 
-    /// Any network loses a few packets, so that counts only if most links are bad at once.
+    /// Any network loses a few packets, so that counts only if most links of either end are bad at
+    /// once. A peer often notices the loss before the node that has it.
     fn note_lossy_links(&mut self, lossy: &[NodeId], members: &BTreeSet<NodeId>) {
         let is_bad = |node: &&NodeId| lossy.contains(node) || self.has_link_failed(self.me, **node);
-        if are_most_links(members.iter().filter(is_bad).count(), members) {
-            for node in lossy {
-                if let Some(history) = self.peers.get_mut(node) {
-                    history.doubt_link(self.running_millis);
-                }
+        let is_own_fault = are_most_links(members.iter().filter(is_bad).count(), members);
+        for peer in lossy {
+            let is_bad = |node: &&NodeId| **node == self.me || self.has_link_failed(*peer, **node);
+            if (is_own_fault || are_most_links(members.iter().filter(is_bad).count(), members))
+                && let Some(history) = self.peers.get_mut(peer)
+            {
+                history.doubt_link(self.running_millis);
             }
         }
     }
