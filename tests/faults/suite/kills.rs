@@ -14,43 +14,29 @@ use crate::seed::Seed;
 
 /// Two producers and two consumers, with the flags that `--check` requires.
 const LOAD: &str = "--durable --persistent --confirm 200 --check --reconnect --producers 2 \
-                    --consumers 2 --queues 2 --ack multiple:20 --prefetch 100 --patience 30";
+                    --consumers 2 --queues 2 --ack multiple:20 --prefetch 100 --patience 30 \
+                    --until-stopped";
 /// The longest time for which a ready node runs. After one kill in four, the node is also killed
 /// within `START_MS` of its start.
 const LIFETIME_MS: u64 = 1_500;
 const START_MS: u64 = 150;
-const CONFIRMED: &str = "rabbitmq_global_messages_confirmed_total";
-/// The seconds of load per kill, which exceed the time for a kill and a restart.
-const SECONDS_PER_KILL: u64 = 2;
+const LIMIT: Duration = Duration::from_secs(120);
 
 pub(crate) fn kill_9_under_confirmed_load(context: &Context, _: &Runtime) -> Result<()> {
     let mut seed = context.seed("kill_9_under_confirmed_load");
-    let wanted = context.choose(5, 30);
+    let kills = context.choose(5, 30);
     let node = Node::new(context, "kills")?;
     let mut running = node.start()?;
-    let mut kills = 0;
-    let (mut confirmed, mut reconnects) = (0, 0);
-    while kills < wanted {
-        // On a slow machine, a load can end before all kills. Another load then follows.
-        let seconds = (wanted - kills) * SECONDS_PER_KILL + 2;
-        let confirms = || crate::statistics::sum_at(&node, "/metrics", CONFIRMED);
-        let before = confirms()?;
-        let mut load = Perf::start(&node, "throughput", &format!("{LOAD} --time {seconds}"))?;
-        // `warren perf` reconnects only after its setup, so an earlier kill would end it.
-        let limit = Duration::from_secs(30);
-        crate::system::until("a confirm", limit, || Ok(confirms()? > before))?;
-        while kills < wanted {
-            // tidy: allow sleep: the seed chooses the time of the kill
-            thread::sleep(seed.millis(LIFETIME_MS));
-            if !load.is_running()? {
-                break;
-            }
-            running = kill_and_start(&node, running, &mut seed, &mut kills)?;
-        }
-        let summary = load.wait(Duration::from_secs(seconds + 120))?;
-        confirmed += summary.count("confirmed")?;
-        reconnects += summary.count("reconnects")?;
+    let load = Perf::start(&node, "throughput", LOAD)?;
+    // `warren perf` reconnects only after its setup, so an earlier kill would end it.
+    load.await_traffic(LIMIT)?;
+    for _ in 0..kills {
+        // tidy: allow sleep: the seed chooses the time of the kill
+        thread::sleep(seed.millis(LIFETIME_MS));
+        running = kill_and_start(&node, running, &mut seed)?;
     }
+    let summary = load.stop(LIMIT)?;
+    let (confirmed, reconnects) = (summary.count("confirmed")?, summary.count("reconnects")?);
     println!("{kills} kills, {reconnects} connections made again, {confirmed} messages confirmed");
     ensure!(confirmed > 0, "the load never ran");
     ensure!(reconnects >= kills, "a kill went unnoticed");
@@ -58,14 +44,8 @@ pub(crate) fn kill_9_under_confirmed_load(context: &Context, _: &Runtime) -> Res
 }
 
 /// Kills the node, sometimes again during its start, and returns it once it is ready.
-fn kill_and_start(
-    node: &Node,
-    running: Running,
-    seed: &mut Seed,
-    kills: &mut u64,
-) -> Result<Running> {
+fn kill_and_start(node: &Node, running: Running, seed: &mut Seed) -> Result<Running> {
     running.kill()?;
-    *kills += 1;
     if seed.one_in(4) {
         let starting = node.spawn()?;
         // tidy: allow sleep: the seed chooses the time of the kill

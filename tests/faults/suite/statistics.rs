@@ -262,7 +262,7 @@ fn sum(trio: &Trio, path: &str, name: &str) -> Result<usize> {
 }
 
 /// The sum of a metric's series at one node.
-pub(crate) fn sum_at(node: &Node, path: &str, name: &str) -> Result<usize> {
+fn sum_at(node: &Node, path: &str, name: &str) -> Result<usize> {
     let mut sum = 0;
     let text = http::get(&node.address("metrics"), path)?;
     for (series, value) in text.lines().filter_map(|it| it.rsplit_once(' ')) {
