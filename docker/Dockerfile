@@ -20,6 +20,7 @@ RUN if [ "$PROFILE_GUIDED" = true ]; then \
         rustup component add llvm-tools && set -- xtask/profile-guided.sh target/dist/warren; \
     fi \
     && "$@" cargo build --profile dist --locked --package warren \
+    && cargo run --locked --package xtask -- notices /out/usr/share/doc/warren \
     && install -D -m 0755 target/dist/warren /out/usr/local/bin/warren \
     && install -D -m 0755 docker/rabbitmq-entrypoint.sh /entrypoint/docker-entrypoint.sh \
     && install -d -m 0770 -o 10001 -g 0 /out/var/lib/warren /out/run/warren

@@ -104,6 +104,14 @@ def minimal_image_has_no_shell_and_needs_no_privileges(options: argparse.Namespa
         require_graceful_stop(name)
 
 
+def images_have_the_licence_and_the_notices(options: argparse.Namespace) -> None:
+    for image in (options.image, options.drop_in_image):
+        with container(image) as name, tempfile.TemporaryDirectory() as copy:
+            run("docker", "cp", f"{name}:/usr/share/doc/warren/.", copy)
+            for file, text in (("copyright", b"Apache License"), ("third-party-notices", b"tokio")):
+                require(text in Path(copy, file).read_bytes(), f"{file} is incomplete in {image}")
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--image", default="warren:local", help="default: %(default)s")
@@ -113,6 +121,7 @@ def main() -> int:
     for test in (
         derived_image_installs_packages_and_plugins,
         drop_in_image_runs_as_rabbitmq_and_keeps_its_plugins,
+        images_have_the_licence_and_the_notices,
         minimal_image_has_no_shell_and_needs_no_privileges,
     ):
         try:

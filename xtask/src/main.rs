@@ -25,6 +25,7 @@ mod tidy;
 mod unavailable;
 mod workspace;
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Result;
@@ -99,6 +100,11 @@ enum Task {
     Kubernetes(Forwarded),
     /// Build static archives, Debian and RPM packages, and SBOMs (see .ci/release-tools)
     Package(package::Options),
+    /// Write the licence, the third-party notices and the SBOM of a native glibc build
+    Notices {
+        /// The directory for the files
+        directory: PathBuf,
+    },
     /// Run the simulator
     Sim(sim::Options),
     /// Run the Criterion benchmarks, or count the instructions of the hot paths
@@ -160,6 +166,7 @@ fn run(task: Task) -> Result<()> {
         Task::Differential(Forwarded { arguments }) => differential::run(arguments),
         Task::Kubernetes(Forwarded { arguments }) => deploy::scenarios(arguments),
         Task::Package(options) => package::run(options),
+        Task::Notices { directory } => package::write_notices(&directory),
         Task::Sim(options) => sim::run(&options),
         Task::Bench(options) => bench::run(options),
         Task::Measure(Forwarded { arguments }) => measure(arguments),

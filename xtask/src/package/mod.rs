@@ -92,6 +92,20 @@ pub(crate) fn run(options: Options) -> Result<()> {
     Ok(())
 }
 
+/// Writes the packages' legal documents for the container images, which use glibc.
+///
+/// # Errors
+/// If cargo fails, or a file cannot be written.
+pub(crate) fn write_notices(directory: &Path) -> Result<()> {
+    let root = Workspace::load()?.root;
+    let triple = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);
+    let document = sbom::generate(&root, &triple, None)?;
+    let notices = notices::generate(&document, &triple, None)?;
+    install(&root.join("LICENSE"), "644", &directory.join("copyright"))?;
+    write(&directory.join("sbom.cdx.json"), &format!("{document:#}\n"))?;
+    write(&directory.join("third-party-notices"), &notices)
+}
+
 /// Writes the files of one binary to `output`, and returns their names.
 fn package(root: &Path, binary: &Binary, output: &Path) -> Result<[String; 4]> {
     let version = binary.call().arg("--version").quiet().output()?;
