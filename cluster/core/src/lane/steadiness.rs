@@ -142,6 +142,13 @@ impl Steadiness {
         let is_bad = |node: &&NodeId| lossy.contains(node) || self.has_link_failed(self.me, **node);
         let is_own_fault = are_most_links(members.iter().filter(is_bad).count(), members);
         for peer in lossy {
+            // A poorly linked third node explains the other failures of both ends.
+            if self
+                .poorly_linked
+                .is_some_and(|it| it != self.me && it != *peer)
+            {
+                continue;
+            }
             let is_bad = |node: &&NodeId| **node == self.me || self.has_link_failed(*peer, **node);
             if (is_own_fault || are_most_links(members.iter().filter(is_bad).count(), members))
                 && let Some(history) = self.peers.get_mut(peer)

@@ -164,6 +164,19 @@ fn node_that_loses_packets_on_most_links_at_once_needs_no_witness() {
 }
 
 #[test]
+fn loss_between_healthy_nodes_does_not_clear_a_poorly_linked_one() {
+    let mut nodes = Nodes::new();
+    let members = BTreeSet::from_iter((0..3).map(NodeId));
+    nodes.all[0].note_failed_link(NodeId(2));
+    nodes.all[1].note_failed_link(NodeId(2));
+    nodes.work(2);
+    nodes.all[0].note_lossy_links(&[NodeId(1), NodeId(2)], &members);
+    nodes.work(2);
+    assert!(nodes.all.iter().all(|it| it.is_poorly_linked(NodeId(2))));
+    assert!(!nodes.all[0].doubts_link(NodeId(1)));
+}
+
+#[test]
 fn loss_towards_a_peer_counts_if_its_other_link_has_failed() {
     let mut nodes = Nodes::new();
     let members = BTreeSet::from_iter((0..3).map(NodeId));
