@@ -2,6 +2,7 @@
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use anyhow::Result;
 use tokio::sync::{mpsc, watch};
@@ -124,8 +125,33 @@ impl Control {
         }
     }
 
+    /// Waits for the end of the load, and then for `delay`.
+    pub(super) async fn after_stop(&mut self, delay: Duration) {
+        while self.phase() != Phase::Stop {
+            self.changed().await;
+        }
+        tokio::time::sleep(delay).await;
+    }
+
     pub(super) async fn notify(&self, event: Event) {
         // The receiver is dropped only after the load has ended.
         let _ = self.events.send(event).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn time_limit_for_closing_does_not_run_while_consumers_drain() {
+        let (coordinator, phase) = watch::channel(Phase::Drain);
+        let (events, _) = mpsc::channel(1);
+        let mut control = Control { phase, events };
+        let mut limit = std::pin::pin!(control.after_stop(Duration::ZERO));
+        let early = tokio::time::timeout(Duration::from_millis(5), &mut limit).await;
+        assert!(early.is_err());
+        coordinator.send_replace(Phase::Stop);
+        limit.await;
     }
 }

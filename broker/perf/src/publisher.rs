@@ -106,8 +106,12 @@ pub(super) async fn run(context: Arc<Context>, control: Control, id: u32) -> Res
         publisher.gauge().reconnects.add(1);
     }
     publisher.control.notify(Event::Finished).await;
-    // All messages are confirmed, so a failed close changes nothing.
-    let _ = tokio::time::timeout(CLOSE_LIMIT, close(connection)).await;
+    // Without confirms, a slow broker may not have read all messages yet. Dropping the connection
+    // would lose them, so the time limit begins only after the consumers have finished.
+    tokio::select! {
+        _ = close(connection) => {}
+        () = publisher.control.after_stop(CLOSE_LIMIT) => {}
+    }
     Ok(publisher.end())
 }
 
