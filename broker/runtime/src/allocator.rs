@@ -297,6 +297,21 @@ unsafe impl GlobalAlloc for Allocator {
 mod tests {
     use super::*;
 
+    /// Runs a test in its own process, because other tests change the C library's heap too.
+    /// Returns false in that process.
+    #[cfg(target_env = "gnu")]
+    fn has_passed_alone(test: &str) -> bool {
+        let arguments = ["--exact", &format!("allocator::tests::{test}")];
+        if std::env::args().skip(1).eq(arguments) {
+            return false;
+        }
+        let mut alone = std::process::Command::new(std::env::current_exe().expect("is there"));
+        let output = alone.args(arguments).output().expect("runs").stdout;
+        let output = String::from_utf8_lossy(&output);
+        assert!(output.contains(" 1 passed"), "{output}");
+        true
+    }
+
     #[test]
     fn only_whole_pages_are_released() {
         assert_eq!(pages(4096, 8192, 4096), (4096, 8192));
@@ -319,6 +334,9 @@ mod tests {
     #[test]
     #[cfg(target_env = "gnu")]
     fn buffers_of_repeated_batches_cause_no_further_page_faults() {
+        if has_passed_alone("buffers_of_repeated_batches_cause_no_further_page_faults") {
+            return;
+        }
         // SAFETY: all zeros are a valid `rusage`, and the call writes only to it.
         let faults = || unsafe {
             let mut usage: libc::rusage = std::mem::zeroed();
@@ -370,14 +388,9 @@ mod tests {
     #[cfg(target_env = "gnu")]
     #[test]
     fn the_end_of_a_threads_heap_goes_back() {
-        const NAME: &str = "allocator::tests::the_end_of_a_threads_heap_goes_back";
         const BYTES: usize = 8 << 20;
-        // The test runs in a process of its own, because other tests allocate memory too.
-        if std::env::args().skip(1).ne(["--exact", NAME]) {
-            let mut alone = std::process::Command::new(std::env::current_exe().expect("is there"));
-            let said = alone.args(["--exact", NAME]).output().expect("runs").stdout;
-            let said = String::from_utf8_lossy(&said);
-            return assert!(said.contains(" 1 passed"), "{said}");
+        if has_passed_alone("the_end_of_a_threads_heap_goes_back") {
+            return;
         }
         let resident = || warren_platform::memory::resident_bytes().expect("is known") as usize;
         let listing = thread::spawn(move || {
