@@ -16,7 +16,7 @@ README = Path(__file__).resolve().parents[2] / "README.md"
 # In its own namespaces, a test can use the default ports, and leaves no process or mount behind.
 UNSHARE = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child"]
 # The programs that the packages' scripts use. They are copied from this machine.
-PROGRAMS = ["/bin/sh", "getent", "useradd", "install", "chown", "chmod"]
+PROGRAMS = ["/bin/sh", "getent", "groupadd", "useradd", "install", "chown", "chmod"]
 PACKAGE_SECONDS = 300
 
 
@@ -92,6 +92,8 @@ def check_package(root: Path, package: Path, emulator: list[str]) -> None:
         install = [*manager, "--install", str(package)]
         reinstall = install
         remove = [*manager, "--purge", "warren"]
+        # Both packages have the same script, so only one begins with an existing group.
+        run("chroot", root, "groupadd", "--system", "warren")
         unit = "lib/systemd/system/warren.service"
     else:
         manager = ["rpm", f"--root={root}", "--nodeps"]
@@ -104,7 +106,8 @@ def check_package(root: Path, package: Path, emulator: list[str]) -> None:
     configuration = root / "etc/warren/warren.toml"
     edited = f"{configuration.read_text()}# edited\n"
     configuration.write_text(edited)
-    assert "systemctl restart" in run(*reinstall)
+    advice = run(*reinstall)
+    assert "systemctl restart" in advice and "systemctl enable" in advice
     assert configuration.read_text() == edited, "the upgrade replaced the configuration"
     assert configuration.parent.stat().st_mode & 0o777 == 0o750, "other users can read the configuration"
     serve_example(root, unit, emulator)

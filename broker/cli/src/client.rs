@@ -215,9 +215,9 @@ impl Target {
         let Some(user) = &self.user else {
             let keys = Files::new(&self.data_dir()).admin()?.with_context(|| {
                 format!(
-                    "no administrator certificate found in {} (wait until the node has started, or \
-                     set WARREN_DATA_DIR to a node's data directory; `warren` also accepts \
-                     --data-dir or --user)",
+                    "no administrator certificate found in {} (wait until the node has started, \
+                     run this as the node's system user, or set WARREN_DATA_DIR to a node's data \
+                     directory; `warren` also accepts --data-dir or --user)",
                     self.data_dir().join("admin").display()
                 )
             })?;

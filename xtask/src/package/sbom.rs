@@ -38,16 +38,14 @@ pub(super) fn generate(root: &Path, target: &str, musl: Option<&str>) -> Result<
 
 fn document(tree: &str, npm_lock: &Value, musl: Option<&str>) -> Result<Value> {
     let (root, mut components) = crates(tree)?;
-    let musl = musl.map(|version| {
-        let component = Component {
-            name: "musl".to_owned(),
-            version: version.to_owned(),
-            license: "MIT".to_owned(),
-            dependencies: BTreeSet::new(),
-        };
-        (format!("pkg:generic/musl@{version}"), component)
-    });
-    for (url, component) in npm_packages(npm_lock).chain(musl) {
+    let musl = musl.map(|version| c_library("musl", version, "MIT"));
+    // The crate's version ends with that of the C library in it, which has another licence.
+    let wrapper = components
+        .values()
+        .find(|it| it.name == "tikv-jemalloc-sys");
+    let jemalloc = wrapper.and_then(|it| it.version.split(['+', '-']).nth(1));
+    let jemalloc = jemalloc.map(|version| c_library("jemalloc", version, "BSD-2-Clause"));
+    for (url, component) in npm_packages(npm_lock).chain(musl).chain(jemalloc) {
         let product = components.entry(root.clone()).or_default();
         product.dependencies.insert(url.clone());
         components.insert(url, component);
@@ -69,6 +67,16 @@ fn document(tree: &str, npm_lock: &Value, musl: Option<&str>) -> Result<Value> {
         "components": Vec::from_iter(libraries.map(|url| describe(url, "library"))),
         "dependencies": Vec::from_iter(graph),
     }))
+}
+
+fn c_library(name: &str, version: &str, license: &str) -> (String, Component) {
+    let component = Component {
+        name: name.to_owned(),
+        version: version.to_owned(),
+        license: license.to_owned(),
+        dependencies: BTreeSet::new(),
+    };
+    (format!("pkg:generic/{name}@{version}"), component)
 }
 
 /// Reads lines of the form `DEPTH LICENSE|NAME vVERSION ..`. Returns the root's package URL too.
@@ -123,6 +131,13 @@ fn npm_packages(lock: &Value) -> impl Iterator<Item = (String, Component)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn sbom_lists_the_c_library_in_the_jemalloc_crate() {
+        let tree = "0 Apache-2.0|warren v1.0.0\n1 MIT|tikv-jemalloc-sys v0.8.0+5.4.0-1-g27ab\n";
+        let sbom = document(tree, &json!({}), None).unwrap();
+        assert_eq!(sbom["components"][1]["purl"], "pkg:generic/jemalloc@5.4.0");
+    }
 
     #[test]
     fn sbom_lists_each_shipped_package_once_with_its_dependencies() {
