@@ -124,7 +124,7 @@ async fn connect(broker: &Arc<Broker>, uri: &Uri) -> Result<Box<dyn Stream>, Str
         Some(files) => Some(tls::connector(broker.config(), files, &address.host).await?),
         None => None,
     };
-    let tcp = dial::remote(&address.host, address.port).await;
+    let tcp = dial::remote(address).await;
     let tcp = tcp.map_err(|error| format!("cannot connect: {error}"))?;
     let Some((connector, name)) = tls else {
         return Ok(Box::new(tcp));

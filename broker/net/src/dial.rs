@@ -1,13 +1,14 @@
 //! Opens the byte streams of shovels and federation links: to another broker, or to this node.
 
 use std::io;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, ToSocketAddrs as _};
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, LazyLock};
 
 use tokio::net::TcpStream;
 use warren_broker_core::auth::identity::Identity;
 use warren_broker_core::client::ClientSession as _;
+use warren_broker_core::definitions::links::Address;
 use warren_broker_core::endpoint::Peer;
 use warren_runtime::broker::{Broker, random};
 
@@ -15,10 +16,21 @@ use crate::connection::Connection;
 use crate::pipe::Pipe;
 use crate::socket::Socket;
 
-pub async fn remote(host: &str, port: u16) -> io::Result<TcpStream> {
-    let stream = TcpStream::connect((host, port)).await?;
+pub async fn remote(address: &Address) -> io::Result<TcpStream> {
+    let address = address.clone();
+    let lookup = move || resolve(&address, |host| (host, address.port).to_socket_addrs());
+    let candidates = tokio::task::spawn_blocking(lookup).await??;
+    let stream = TcpStream::connect(candidates.as_slice()).await?;
     crate::listener::tune(&stream)?;
     Ok(stream)
+}
+
+/// Tries the URI's spelling and then lower case, because musl reads `/etc/hosts` case-sensitively.
+fn resolve<T>(address: &Address, lookup: impl Fn(&str) -> io::Result<T>) -> io::Result<T> {
+    match lookup(&address.spelling) {
+        Err(_) if address.spelling != address.host => lookup(&address.host),
+        result => result,
+    }
 }
 
 /// Opens an ordinary AMQP connection to this node without a socket. With an `identity`, the client
@@ -38,4 +50,27 @@ pub fn local(broker: &Arc<Broker>, identity: Option<Identity>) -> Pipe {
     let (broker, server) = (Arc::clone(broker), Socket::Memory(server));
     tokio::spawn(Connection::new(broker, server, session, mailbox, None));
     client
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_broker_core::definitions::links::Uri;
+
+    use super::*;
+
+    #[test]
+    fn case_sensitive_resolver_finds_the_spelling_of_the_uri_or_lower_case() {
+        let uri = Uri::parse("amqp://BrokerA").unwrap();
+        let address = uri.address.unwrap();
+        let is_found = |known: &str| {
+            let lookup = |host: &str| match host == known {
+                true => Ok(()),
+                false => Err(io::ErrorKind::NotFound.into()),
+            };
+            resolve(&address, lookup).is_ok()
+        };
+        assert!(is_found("BrokerA"));
+        assert!(is_found("brokera"));
+        assert!(!is_found("other"));
+    }
 }

@@ -66,8 +66,10 @@ pub enum Sasl {
 /// The address of another broker.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Address {
-    /// The host name or IP address. An IPv6 address has no brackets.
+    /// The host name or IP address, in lower case. An IPv6 address has no brackets.
     pub host: String,
+    /// The host as the URI spells it. Only a case-sensitive resolver needs it.
+    pub spelling: String,
     pub port: u16,
     /// The TLS options, or `None` for a connection without TLS.
     pub tls: Option<TlsFiles>,
@@ -347,6 +349,7 @@ fn address(place: &str, has_tls: bool) -> Result<Option<Address>, String> {
     };
     Ok(Some(Address {
         host: host.to_ascii_lowercase(),
+        spelling: host.to_owned(),
         port,
         tls: has_tls.then(TlsFiles::default),
     }))
