@@ -101,7 +101,11 @@ impl<'a> DeadLetterBatches<'a> {
     }
 
     /// Carries out an effect about dead letters or copies. Returns any other effect.
-    pub(super) fn take(&mut self, driver: &mut impl Driver, effect: Effect) -> Option<Effect> {
+    pub(super) fn handle_effect(
+        &mut self,
+        driver: &mut impl Driver,
+        effect: Effect,
+    ) -> Option<Effect> {
         match effect {
             Effect::Copies {
                 from,

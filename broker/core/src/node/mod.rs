@@ -1,9 +1,9 @@
 //! Connects a node's lane, topology and sessions.
 //!
-//! [`take`] turns a lane's outputs into the next topology, session events, node tasks and further
-//! lane inputs. [`destination_of`] turns a session's work into lane inputs. The real process, the
-//! simulator and the session tests all run this code, each with its own [`Driver`] to hold the
-//! state.
+//! [`handle_outputs`] turns a lane's outputs into the next topology, session events, node tasks and
+//! further lane inputs. [`destination_of`] turns a session's work into lane inputs. The real
+//! process, the simulator and the session tests all run this code, each with its own [`Driver`] to
+//! hold the state.
 //!
 //! Invariants:
 //! - A new topology is installed before any event from the same outputs is delivered.
@@ -18,15 +18,15 @@
 //!    the session and the batch's number.
 //! 4. The lane replicates the batch, and returns the ticket once a majority has synced the entry
 //!    and the leader has applied it. `Lane` in `cluster/core/src/lane.rs` describes those steps.
-//! 5. [`take`] sends the outcome to the session as `Event::Done`. `amqp091/publish/confirms.rs`
-//!    writes `basic.ack` once all batches with the message are stored, or `basic.nack` if one was
-//!    refused.
+//! 5. [`handle_outputs`] sends the outcome to the session as `Event::Done`.
+//!    `amqp091/publish/confirms.rs` writes `basic.ack` once all batches with the message are
+//!    stored, or `basic.nack` if one was refused.
 //!
 //! # How a new leader takes over
 //!
 //! 1. The lane calls `Shard::become_leader` after it has applied all earlier entries. The shard
 //!    then waits for the nodes' claims, and delivers nothing (`shard/claims.rs`).
-//! 2. [`take`] sees the new role, and sends the shard its queues page by page
+//! 2. [`handle_outputs`] sees the new role, and sends the shard its queues page by page
 //!    (`dispatch/reconcile.rs`). After the last page, the lane lets the leader accept publishes.
 //! 3. Each node's `QueueClient` (`shard/client.rs`) reports that node's consumers and
 //!    unacknowledged messages in a claim, and repeats its unanswered requests.
@@ -62,7 +62,7 @@ use crate::shard::input;
 use crate::topology::Topology;
 
 pub use missed_copies::MissedCopies;
-pub use outputs::take;
+pub use outputs::handle_outputs;
 pub use staging::StagedTopology;
 
 /// An input of a broker node's lane.
@@ -75,7 +75,7 @@ pub type LaneOutputs = Outputs<Effect, Ticket>;
 /// The session id that stands for the node itself.
 pub const NODE: SessionId = SessionId(0);
 
-/// The node's state, which [`take`] reads and changes.
+/// The node's state, which [`handle_outputs`] reads and changes.
 pub trait Driver {
     fn home(&self) -> NodeIncarnation;
 

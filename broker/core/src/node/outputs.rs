@@ -20,7 +20,7 @@ use crate::topology::Topology;
 
 /// Handles and removes the outputs that concern the broker. The lane must take `follow_ups` before
 /// all other waiting inputs.
-pub fn take<D: Driver>(
+pub fn handle_outputs<D: Driver>(
     driver: &mut D,
     outputs: &mut LaneOutputs,
     follow_ups: &mut VecDeque<LaneInput>,
@@ -34,7 +34,7 @@ pub fn take<D: Driver>(
             follow_ups.push_back(Input::RecheckAll);
         }
     }
-    missed_copies::take(driver, outputs, follow_ups);
+    missed_copies::handle_outputs(driver, outputs, follow_ups);
     outputs.changes.clear();
     if mem::take(&mut outputs.deliveries_requeued) {
         driver.drop_unwritten_deliveries();
@@ -129,7 +129,7 @@ fn send_to_sessions(
         match effect.session() {
             Some(session) => run.push(session, Event::Shard(effect)),
             None => {
-                let effect = letters.take(run.driver, effect);
+                let effect = letters.handle_effect(run.driver, effect);
                 if let Some(Effect::Outdated { version }) = effect {
                     run.driver.note(NodeTask::Reconfigure(version));
                 } else if let Some(cleanup) = effect.as_ref().and_then(Cleanup::of) {

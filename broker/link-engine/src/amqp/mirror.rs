@@ -104,7 +104,7 @@ impl Mirror {
                 return Ok(false);
             };
             self.steps.pop_front();
-            self.take(step, response, facts, cx)?;
+            self.handle_response(step, response, facts, cx)?;
         }
         Ok(true)
     }
@@ -156,7 +156,7 @@ impl Mirror {
         }
     }
 
-    fn take(
+    fn handle_response(
         &mut self,
         step: Step,
         response: Result<(), Error>,

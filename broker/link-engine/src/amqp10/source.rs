@@ -75,7 +75,7 @@ struct Inbox {
 }
 
 impl Inbox {
-    fn take(&mut self, piece: Piece<'_>) -> Option<SourceEvent> {
+    fn handle_piece(&mut self, piece: Piece<'_>) -> Option<SourceEvent> {
         let before = self.received.take();
         let bytes = before.unwrap_or(0) + piece.payload.len() as u64;
         if (before.is_some() || !piece.is_last) && bytes <= self.bytes_max {
@@ -322,7 +322,7 @@ impl Source {
                     }
                 }
                 self.consumer = match (event, self.consumer) {
-                    (Event::Transfer(piece), _) => return self.inbox.take(piece),
+                    (Event::Transfer(piece), _) => return self.inbox.handle_piece(piece),
                     (Event::Attached(..), Consumer::Starting) => Consumer::Active,
                     (Event::Attached(..), _) => Consumer::Absent,
                     (Event::Flow(link), Consumer::Cancelling) if self.link == Some(link) => {

@@ -265,7 +265,7 @@ impl Parser {
         }
         if self.is_misplaced(section, &item) {
             self.misplaced.push((section, self.index, value.clone()));
-        } else if let Err(error) = self.take(section, &item) {
+        } else if let Err(error) = self.handle_item(section, &item) {
             self.malformed(section, &item, &error);
         }
         Ok(())
@@ -295,7 +295,7 @@ impl Parser {
             let Some(item) = Item::new(section, index, &value) else {
                 continue;
             };
-            if let Err(error) = self.take(section, &item) {
+            if let Err(error) = self.handle_item(section, &item) {
                 self.malformed(section, &item, &error);
             }
         }
@@ -319,7 +319,7 @@ impl Parser {
         });
     }
 
-    fn take(&mut self, section: Section, item: &Item<'_>) -> Result<(), ParseError> {
+    fn handle_item(&mut self, section: Section, item: &Item<'_>) -> Result<(), ParseError> {
         match section {
             Section::Users => self.user(item),
             Section::Vhosts => self.vhost(item),

@@ -166,7 +166,7 @@ pub fn plan(definitions: &Definitions, topology: &Topology, options: &PlanOption
     }
     let cluster_is_blocked = cluster.is_blocked();
     let deletions = std::mem::take(&mut cluster.deletes);
-    plan.take(cluster);
+    plan.add_unit(cluster);
     let mut all_links = Vec::new();
     for vhost in planner.vhosts() {
         let new_unit = || UnitPlan::new(Unit::Vhost(Arc::from(vhost)), options.strict);
@@ -179,7 +179,7 @@ pub fn plan(definitions: &Definitions, topology: &Topology, options: &PlanOption
         for vhost in &leaving.vhosts {
             let mut unit = UnitPlan::new(Unit::Vhost(Arc::clone(vhost)), options.strict);
             planner.empty_vhost(vhost, &mut unit);
-            plan.take(unit);
+            plan.add_unit(unit);
         }
         plan.add_transactions(&Unit::Cluster, deletions, false);
     }
@@ -220,7 +220,7 @@ impl Plan {
             Links::Omit => {}
         }
         let is_blocked = unit.is_blocked();
-        self.take(unit);
+        self.add_unit(unit);
         if is_blocked || changes == 0 {
             return None;
         }
@@ -232,7 +232,7 @@ impl Plan {
         Some(links)
     }
 
-    fn take(&mut self, unit: UnitPlan) {
+    fn add_unit(&mut self, unit: UnitPlan) {
         let is_blocked = unit.is_blocked();
         let left_out = unit.left_out();
         let cause = left_out.as_ref().map(|it| &it.1);

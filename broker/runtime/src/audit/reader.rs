@@ -150,7 +150,7 @@ struct PageBuilder<'a> {
 }
 
 impl PageBuilder<'_> {
-    fn take(&mut self, line: &[u8]) {
+    fn handle_line(&mut self, line: &[u8]) {
         if !line.is_empty() && self.examine(line).is_none() {
             self.page.damaged += 1;
         }
@@ -207,8 +207,8 @@ pub(super) fn page(folder: &Folder, request: &PageRequest) -> io::Result<Page> {
         let block = block(folder, number, &mut cursor, request.newest_first)?;
         let lines = block.split(|byte| *byte == b'\n');
         match request.newest_first {
-            true => lines.rev().for_each(|line| builder.take(line)),
-            false => lines.for_each(|line| builder.take(line)),
+            true => lines.rev().for_each(|line| builder.handle_line(line)),
+            false => lines.for_each(|line| builder.handle_line(line)),
         }
         if builder.bytes as u64 >= BLOCK_BYTES {
             break;

@@ -133,7 +133,7 @@ impl Driver for &Broker {
 impl Sink<Shard, Ticket> for Broker {
     fn outputs(&self, outputs: &mut LaneOutputs, follow_ups: &mut VecDeque<LaneInput>) {
         self.audit.settle(&outputs.committed);
-        node::take(&mut &*self, outputs, follow_ups);
+        node::handle_outputs(&mut &*self, outputs, follow_ups);
     }
 
     fn flush(&self) {

@@ -131,7 +131,9 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         }
         let share = self.options.transfer_bytes_per_second / count;
         let log = &mut self.store.log;
-        if let Err(malformed) = on_install!(installing, it => it.take(transfer, share, log, now)) {
+        if let Err(malformed) =
+            on_install!(installing, it => it.handle_transfer(transfer, share, log, now))
+        {
             outputs.malformed.push((from, malformed));
             // A request beyond the end reports a corrupt file, which the sender then replaces.
             let offset = source.bytes;

@@ -286,7 +286,7 @@ impl<T> RowSync<T> {
         let mirror = self.mirrors.entry(from);
         let mirror = mirror.or_insert_with(|| RowReceiver::new(from));
         let mut changes = Vec::new();
-        if let Err(malformed) = mirror.take(chunk, &mut changes) {
+        if let Err(malformed) = mirror.handle_chunk(chunk, &mut changes) {
             outputs.malformed.push((from, malformed));
         }
         emit_local_changes(changes, outputs);

@@ -113,7 +113,7 @@ impl Directory {
     ///
     /// # Errors
     /// See [`Self::apply`].
-    pub fn take<I, T>(
+    pub fn handle_changes<I, T>(
         &mut self,
         node: NodeId,
         changes: &[(ShardId, Vec<Change>)],

@@ -115,7 +115,7 @@ impl Watch {
             drop(first.take());
             match stream {
                 Ok(stream) => {
-                    self.take(node, stream, &mut at).await;
+                    self.forward(node, stream, &mut at).await;
                     self.rpc.forget(node);
                 }
                 Err(error) => {
@@ -127,7 +127,7 @@ impl Watch {
     }
 
     /// Forwards the stream's items until it ends.
-    async fn take(&self, node: NodeId, mut stream: EventStream, at: &mut Position) {
+    async fn forward(&self, node: NodeId, mut stream: EventStream, at: &mut Position) {
         while let Some((next, heard)) = stream.next().await {
             *at = next;
             let Some(heard) = heard else { continue };

@@ -144,7 +144,7 @@ impl Peers {
 
     /// Applies a step's changes of membership rows, under the lane's lock. Returns the inputs that
     /// add and remove this node's replicas.
-    pub(crate) fn take<E, I, T>(
+    pub(crate) fn handle_outputs<E, I, T>(
         &self,
         node: NodeId,
         outputs: &mut Outputs<E, T>,
@@ -162,7 +162,7 @@ impl Peers {
             return Vec::new();
         }
         let mut directory = Directory::clone(&self.directory.borrow());
-        let (replicas, applied) = directory.take(node, &outputs.changes);
+        let (replicas, applied) = directory.handle_changes(node, &outputs.changes);
         if let Err(malformed) = applied {
             tracing::error!(%malformed, "cannot decode a cluster membership row");
         }

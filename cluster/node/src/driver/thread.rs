@@ -418,7 +418,7 @@ where
         let disk_threads = driver.disk.as_ref().map(|disk| disk.queue(&mut driver.ops));
         if !driver.outputs.is_empty() {
             let mut mail = std::mem::take(&mut driver.outputs.mail);
-            let hosted = self.peers.take(self.node, &mut driver.outputs);
+            let hosted = self.peers.handle_outputs(self.node, &mut driver.outputs);
             let mut follow_ups = VecDeque::from(hosted);
             self.sink.outputs(&mut driver.outputs, &mut follow_ups);
             driver.inputs.put_first(follow_ups);

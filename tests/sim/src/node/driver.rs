@@ -121,7 +121,7 @@ impl Node {
         self.note_answered(&outputs);
         self.note_deliveries(&outputs);
         let mut follow_ups = VecDeque::from(self.handle_members(&outputs.changes));
-        node::take(self, &mut outputs, &mut follow_ups);
+        node::handle_outputs(self, &mut outputs, &mut follow_ups);
         self.inputs.put_first(follow_ups);
         if std::mem::take(&mut outputs.stopped) {
             self.phase = Phase::Stopped;

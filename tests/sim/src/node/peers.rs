@@ -51,7 +51,7 @@ impl Node {
     /// remove this node's replicas.
     pub(super) fn handle_members(&mut self, changes: &[(ShardId, Vec<Change>)]) -> Vec<LaneInput> {
         let node = self.options.lane.node;
-        let (replicas, applied) = self.directory.take(node, changes);
+        let (replicas, applied) = self.directory.handle_changes(node, changes);
         applied.expect("rows that this build wrote");
         replicas
     }

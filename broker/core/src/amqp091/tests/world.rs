@@ -309,10 +309,10 @@ impl World {
     /// Processes the lane's outputs, and everything that follows from them.
     pub(crate) fn take(&mut self, mut outputs: LaneOutputs) {
         let mut follow_ups = VecDeque::new();
-        node::take(self, &mut outputs, &mut follow_ups);
+        node::handle_outputs(self, &mut outputs, &mut follow_ups);
         while let Some(input) = follow_ups.pop_front() {
             self.lane.step(self.now, input, &mut outputs);
-            node::take(self, &mut outputs, &mut follow_ups);
+            node::handle_outputs(self, &mut outputs, &mut follow_ups);
         }
         while let Some((session, event)) = self.events.pop_front() {
             let client = session.0 as usize - 1;

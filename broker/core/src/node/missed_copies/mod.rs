@@ -60,7 +60,7 @@ struct Step<'a> {
 
 /// Handles late and refused batches, and adds their outcomes to `outputs`. The topology must
 /// already include the changes in `outputs`.
-pub(super) fn take(
+pub(super) fn handle_outputs(
     driver: &mut impl Driver,
     outputs: &mut LaneOutputs,
     follow_ups: &mut VecDeque<LaneInput>,

@@ -160,7 +160,7 @@ fn publish_waits_for_its_report_and_is_refused_if_the_report_fails() {
     let mut rig = Rig::subscriber(true);
     let mut outputs = rig.outputs(1, Progress::HostFailed);
     let mut inputs = VecDeque::new();
-    take(&mut rig.world, &mut outputs, &mut inputs);
+    handle_outputs(&mut rig.world, &mut outputs, &mut inputs);
     assert_eq!(outputs.outcomes, []);
     let Some(LaneInput::Transact { wait, .. }) = inputs.pop_front() else {
         panic!("no report was written");
@@ -176,7 +176,7 @@ fn failed_report_of_a_confirmed_copy_is_repeated_without_further_publishes() {
     assert_eq!(rig.report(1, Progress::Late), [EARLY]);
     let mut outputs = rig.outputs(1, Progress::HostFailed);
     let mut inputs = VecDeque::new();
-    take(&mut rig.world, &mut outputs, &mut inputs);
+    handle_outputs(&mut rig.world, &mut outputs, &mut inputs);
     let Some(LaneInput::Transact { wait, .. }) = inputs.pop_front() else {
         panic!("no report was written");
     };
@@ -215,7 +215,7 @@ fn lost_deletion_of_a_pending_report_is_repeated() {
     let mut rig = Rig::subscriber(true);
     assert_eq!(rig.report(1, Progress::Late), [EARLY]);
     let mut outputs = rig.outputs(1, Progress::Stored);
-    take(&mut rig.world, &mut outputs, &mut VecDeque::new());
+    handle_outputs(&mut rig.world, &mut outputs, &mut VecDeque::new());
     assert_eq!(rig.reports(), 1);
     rig.world.incarnations(NodeId(9), true);
     assert_eq!((rig.is_closed(), rig.reports()), (false, 0));

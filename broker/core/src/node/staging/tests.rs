@@ -43,7 +43,7 @@ fn ownerless(version: u64) -> Change {
 /// Handles the outputs of one step, and returns the follow-ups.
 fn step(world: &mut World, mut outputs: LaneOutputs) -> Vec<LaneInput> {
     let mut follow_ups = VecDeque::new();
-    crate::node::take(world, &mut outputs, &mut follow_ups);
+    crate::node::handle_outputs(world, &mut outputs, &mut follow_ups);
     assert!(outputs.is_empty());
     follow_ups.into()
 }

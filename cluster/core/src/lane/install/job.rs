@@ -137,7 +137,7 @@ impl<M: Machine> Install<M> {
 
     /// Handles a response of the sender. `share` is this install's part of the configured rate, in
     /// bytes per second.
-    pub(super) fn take(
+    pub(super) fn handle_transfer(
         &mut self,
         transfer: Transfer,
         share: u64,

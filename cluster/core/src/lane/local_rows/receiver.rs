@@ -88,7 +88,7 @@ impl RowReceiver {
     ///
     /// # Errors
     /// Fails if the chunk is malformed or exceeds the size limit. The rows are then unchanged.
-    pub(crate) fn take(
+    pub(crate) fn handle_chunk(
         &mut self,
         chunk: &RowChunk,
         changes: &mut Vec<Change>,
@@ -277,28 +277,36 @@ mod tests {
         let mut mirror = RowReceiver::new(NODE);
         for (at, chunk) in chunks.iter().enumerate() {
             let mut changes = Vec::new();
-            mirror.take(chunk, &mut changes).expect("a valid chunk");
+            mirror
+                .handle_chunk(chunk, &mut changes)
+                .expect("a valid chunk");
             let is_last = at + 1 == chunks.len();
             assert_eq!(changes.len(), if is_last { 20 } else { 0 });
             assert_eq!(mirror.is_complete(), is_last);
-            mirror.take(chunk, &mut changes).expect("once more");
+            mirror.handle_chunk(chunk, &mut changes).expect("once more");
         }
         let floor = mirror.bytes();
         // A later snapshot deletes the rows that it does not contain.
         let mut changes = Vec::new();
         for chunk in self::chunks(&mut RowSender::new(2, &rows(5))) {
-            mirror.take(&chunk, &mut changes).expect("a valid chunk");
+            mirror
+                .handle_chunk(&chunk, &mut changes)
+                .expect("a valid chunk");
         }
         assert_eq!(changes.len(), 15);
         assert!(changes.iter().all(|change| change.value.is_none()));
         assert!(mirror.bytes() < floor);
         // A chunk of an earlier feed is ignored.
-        mirror.take(&chunks[0], &mut changes).expect("a late chunk");
+        mirror
+            .handle_chunk(&chunks[0], &mut changes)
+            .expect("a late chunk");
         assert_eq!(changes.len(), 15);
         mirror.forget(INCARNATION, &mut changes);
         assert_eq!(changes.len(), 20);
         assert_eq!(mirror.bytes(), 0, "nothing is kept");
-        mirror.take(&chunks[0], &mut changes).expect("a late chunk");
+        mirror
+            .handle_chunk(&chunks[0], &mut changes)
+            .expect("a late chunk");
         assert_eq!(mirror.bytes(), 0);
     }
 
@@ -331,7 +339,9 @@ mod tests {
         feed.queue_changes(&later, &rows);
         let (mut mirror, mut changes) = (RowReceiver::new(NODE), Vec::new());
         for chunk in chunks(&mut feed) {
-            mirror.take(&chunk, &mut changes).expect("a valid chunk");
+            mirror
+                .handle_chunk(&chunk, &mut changes)
+                .expect("a valid chunk");
         }
         assert_eq!(changes.len(), STEP_ROWS_MAX + later.len());
         assert_eq!(mirror.version(), Version(0));
@@ -363,7 +373,7 @@ mod tests {
             let mut mirror = RowReceiver::new(NODE);
             let mut changes = Vec::new();
             let bytes = chunk.bytes.slice(..cut);
-            let taken = mirror.take(
+            let taken = mirror.handle_chunk(
                 &RowChunk {
                     bytes,
                     ..chunk.clone()
@@ -374,7 +384,7 @@ mod tests {
             assert!(taken.is_err() || changes.len() < 2, "cut at {cut}");
         }
         let mut other = RowReceiver::new(NodeId(4));
-        assert!(other.take(&chunk, &mut Vec::new()).is_err());
+        assert!(other.handle_chunk(&chunk, &mut Vec::new()).is_err());
         let mut random = 1_u64;
         for _ in 0..20_000 {
             let mut bytes = chunk.bytes[..60.min(chunk.bytes.len())].to_vec();
@@ -401,7 +411,7 @@ mod tests {
         let mut mirror = RowReceiver::new(NODE);
         mirror.bytes_max = 10_000;
         let chunk = chunks(&mut RowSender::new(1, &rows(2))).remove(0);
-        let taken = mirror.take(&chunk, &mut Vec::new());
+        let taken = mirror.handle_chunk(&chunk, &mut Vec::new());
         assert!(taken.is_err_and(|it| it.cause.contains("exceed the size limit")));
         assert_eq!(mirror.bytes(), 0);
     }
