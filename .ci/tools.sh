@@ -31,7 +31,7 @@ if runs lints console docker conformance external platform; then runtimes+=("nod
 if runs manual conformance external deploy platform; then
     runtimes+=("go golang-go" "java default-jdk-headless" "mvn maven")
 fi
-if runs faults external upgrades; then runtimes+=("strace strace" "nft nftables"); fi
+if runs faults external upgrades platform; then runtimes+=("strace strace" "nft nftables"); fi
 if runs console external; then runtimes+=("chromium chromium"); fi
 if runs deploy external; then runtimes+=("prometheus prometheus"); fi
 if runs deploy; then runtimes+=("systemd-analyze systemd"); fi

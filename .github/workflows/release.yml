@@ -59,17 +59,6 @@ jobs:
           persist-credentials: false
       - run: docker build --build-arg PROFILE_GUIDED=true -f docker/Dockerfile -t "$IMAGE" .
       - run: docker build --build-arg PROFILE_GUIDED=true -f docker/Dockerfile --target rabbitmq -t "$IMAGE-rabbitmq" .
-      - name: Start both images and send messages
-        timeout-minutes: 5
-        run: |
-          for image in "$IMAGE" "$IMAGE-rabbitmq"; do
-            node=$(docker run --detach "$image")
-            docker logs --follow "$node" &
-            until docker exec "$node" warren health --ready; do sleep 1; done
-            docker exec "$node" warren perf throughput --messages=1000
-            docker stop "$node"
-            test "$(docker wait "$node")" = 0
-          done
       - run: python3 tests/docker/images.py --image "$IMAGE" --drop-in-image "$IMAGE-rabbitmq"
       - run: docker save --output images.tar "$IMAGE" "$IMAGE-rabbitmq"
       - uses: actions/upload-artifact@v4

@@ -29,6 +29,14 @@ def test_packaged_configuration_is_valid() -> None:
 
 
 @pytest.mark.long
+def test_notices_of_the_images_name_the_dependencies(tmp_path: Path) -> None:
+    directory = tmp_path / "doc/warren"
+    run(os.environ["XTASK_BIN"], "notices", directory)
+    assert "Apache License" in (directory / "copyright").read_text()
+    assert "Tokio Contributors" in (directory / "third-party-notices").read_text()
+
+
+@pytest.mark.long
 def test_archives_are_reproducible_and_contain_a_stripped_working_binary_and_its_sbom(tmp_path: Path) -> None:
     for output in (tmp_path, tmp_path / "again"):
         run(os.environ["XTASK_BIN"], "package", "--binary", WARREN, "--output", output)

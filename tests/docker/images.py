@@ -9,6 +9,7 @@ import tempfile
 import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[2] / "deploy/pipelines"))
@@ -104,6 +105,14 @@ def minimal_image_has_no_shell_and_needs_no_privileges(options: argparse.Namespa
         require_graceful_stop(name)
 
 
+def images_deliver_messages(options: argparse.Namespace) -> None:
+    for image in (options.image, options.drop_in_image):
+        with container(image) as name:
+            eventually(partial(run, "docker", "exec", name, "warren", "health", "--ready"))
+            run("docker", "exec", name, "warren", "perf", "throughput", "--messages=1000")
+            require_graceful_stop(name)
+
+
 def images_have_the_licence_and_the_notices(options: argparse.Namespace) -> None:
     for image in (options.image, options.drop_in_image):
         with container(image) as name, tempfile.TemporaryDirectory() as copy:
@@ -121,6 +130,7 @@ def main() -> int:
     for test in (
         derived_image_installs_packages_and_plugins,
         drop_in_image_runs_as_rabbitmq_and_keeps_its_plugins,
+        images_deliver_messages,
         images_have_the_licence_and_the_notices,
         minimal_image_has_no_shell_and_needs_no_privileges,
     ):

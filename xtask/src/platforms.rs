@@ -28,7 +28,7 @@ pub(crate) struct Options {
     /// Type-check only this Rust target
     #[arg(conflicts_with_all = ["run", "profile", "packages"])]
     target: Option<String>,
-    /// Build, install and start this target's packages, and run the conformance and data tests
+    /// Build, install and start this target's packages, and run the conformance and fault tests
     #[arg(long, value_name = "TARGET")]
     run: Option<Target>,
     /// Build the packages with this cargo profile
@@ -68,6 +68,11 @@ pub(crate) fn run(options: Options) -> Result<()> {
     ci::build_suites(ci::PROFILE)?;
     let suites = workspace.binary(ci::PROFILE, "suites");
     run_suite(Call::new(suites.join("faults")).arg("data_of_"), &warren)?;
+    // These tests trace system calls and limit memory, which would apply to an emulator instead.
+    if target.emulator().is_none() {
+        let filter = ["[gate]", "--skip", "data_of_", "--skip", "rolling_upgrade"];
+        run_suite(Call::new(suites.join("faults")).args(filter), &warren)?;
+    }
     run_suite(Call::new(suites.join("conformance")), &warren)
 }
 

@@ -56,6 +56,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         Runner::new(&selected, true, Some(&record))
             .within(budget)
             .run()
+            .and_then(|()| record.ensure_unchanged("index"))
     } else {
         return run_in_checkout(&workspace, &commit);
     };

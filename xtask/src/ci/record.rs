@@ -67,12 +67,18 @@ impl Record {
         }
     }
 
-    pub(super) fn store_pass(&self, part: &Part, duration: Duration) -> Result<()> {
-        let tree = hash_working_tree(&self.git, &self.file(part))?;
+    /// Threads that call this concurrently must use different names.
+    pub(super) fn ensure_unchanged(&self, name: &str) -> Result<()> {
+        let tree = hash_working_tree(&self.git, &self.directory.join(name))?;
         ensure!(tree == self.tree, "files have changed during the run");
+        Ok(())
+    }
+
+    pub(super) fn store_pass(&self, part: &Part, duration: Duration) -> Result<()> {
+        self.ensure_unchanged(&part.name)?;
         let pass = Pass {
             commit: self.commit.clone(),
-            tree,
+            tree: self.tree.clone(),
             ended: SystemTime::now(),
             duration,
             has_failed_since: false,

@@ -147,8 +147,13 @@ impl<'a> Runner<'a> {
             if self.pending().count() > 1 {
                 scope.spawn(|| self.run_in_background(&mut background));
             }
-            self.run_in_foreground(Schedule::Foreground, &mut results);
-            self.run_in_foreground(Schedule::Background, &mut results);
+            // This order overlaps the most work, but a budget belongs to the stalest parts.
+            if self.deadline.is_none() {
+                self.run_in_foreground(Schedule::Foreground, &mut results);
+            }
+            for job in self.pending() {
+                self.run_job(job, false, &mut results);
+            }
         });
         results.extend(background);
         results.print();
