@@ -396,7 +396,7 @@ mod tests {
                 bytes[at] = (random >> 20) as u8;
             }
             let bytes = bytes.into();
-            let _ = RowReceiver::new(NODE).take(
+            let _ = RowReceiver::new(NODE).handle_chunk(
                 &RowChunk {
                     bytes,
                     ..chunk.clone()
