@@ -172,7 +172,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let host = batch.0;
         let failure = match self.is_down(host, now) || self.remote_queues.batches.is_late(host, now)
         {
-            true => self.cause_of_silence(now),
+            true => self.cause_of_silence(host, now),
             false => Progress::SenderFailed,
         };
         self.remote_queues
@@ -209,16 +209,27 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         self.remote_queues.doubt.until <= now && self.has_good_network(now)
     }
 
+    /// This node's own network cannot explain a silence that a majority observes.
+    fn may_blame(&self, host: NodeId, now: Instant) -> bool {
+        let agrees = |node| {
+            node == self.options.node
+                || (!self.is_down(node, now) && self.steadiness.witnesses_silence(node, host))
+        };
+        let members = self.rows[DEFINITIONS].consensus().members();
+        self.may_blame_hosts(now)
+            || (self.is_down(host, now) && members.is_quorum(|it| agrees(it.node())))
+    }
+
     /// Whether this node has stopped waiting for a host.
     fn is_lost(&self, host: NodeId, now: Instant) -> bool {
         let Doubt { since, until } = self.remote_queues.doubt;
         let has_doubted_too_long = now < until && since.plus_millis(DOUBT_MILLIS_MAX) <= now;
         self.is_down(host, now)
-            && (has_doubted_too_long || !self.lifecycle.is_running() || self.may_blame_hosts(now))
+            && (has_doubted_too_long || !self.lifecycle.is_running() || self.may_blame(host, now))
     }
 
-    fn cause_of_silence(&self, now: Instant) -> Progress {
-        match self.may_blame_hosts(now) {
+    fn cause_of_silence(&self, host: NodeId, now: Instant) -> Progress {
+        match self.may_blame(host, now) {
             true => Progress::HostFailed,
             false => Progress::SenderFailed,
         }
@@ -383,7 +394,12 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let gone = self.remote_queues.by_host.keys().copied();
         let gone: Vec<_> = gone.filter(|node| self.is_lost(*node, now.mono)).collect();
         for node in gone {
-            self.reset_host(node, self.cause_of_silence(now.mono), now.mono, outputs);
+            self.reset_host(
+                node,
+                self.cause_of_silence(node, now.mono),
+                now.mono,
+                outputs,
+            );
         }
         let may_blame_hosts = self.may_blame_hosts(now.mono);
         for (host, replica) in &mut self.remote_queues.by_host {

@@ -176,6 +176,12 @@ impl Steadiness {
         report.is_some_and(|it| it.is_stopping)
     }
 
+    /// Whether the peer `witness` currently cannot hear `node`.
+    pub(super) fn witnesses_silence(&self, witness: NodeId, node: NodeId) -> bool {
+        let history = self.peers.get(&witness);
+        history.is_some_and(|it| it.witnesses_silence(node, self.running_millis))
+    }
+
     pub(super) fn is_poorly_linked(&self, node: NodeId) -> bool {
         self.poorly_linked == Some(node)
     }

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use crate::ids::NodeId;
 use crate::peer_message::{Observation, SteadinessReport};
 use crate::status::Failures;
-use crate::timing::KEEPALIVE_MILLIS;
+use crate::timing::{DECLARE_DOWN_MILLIS, KEEPALIVE_MILLIS};
 
 /// A peer is silent once it has missed three reports.
 const SILENCE_MILLIS: u64 = 3 * KEEPALIVE_MILLIS + 100;
@@ -36,6 +36,8 @@ struct Failure {
 pub(super) struct History {
     report: SteadinessReport,
     heard_at: u64,
+    /// Since when the peer's current process has been heard without a silence.
+    heard_since: u64,
     /// When the peer's current process was first heard.
     started_at: u64,
     /// When the peer returned from its last failure.
@@ -58,6 +60,7 @@ impl History {
         Self {
             report,
             heard_at: now,
+            heard_since: now,
             started_at: now,
             returned_at: now,
             failures: VecDeque::new(),
@@ -100,6 +103,9 @@ impl History {
         }
         if std::mem::take(&mut self.is_failing) {
             self.returned_at = now;
+        }
+        if self.is_silent(now) || report.incarnation != self.report.incarnation {
+            self.heard_since = now;
         }
         self.report = report;
         self.heard_at = now;
@@ -150,6 +156,14 @@ impl History {
             has_failed_link: now < self.failed_link_until,
             failures: self.probation.map(|(failures, _)| failures),
         }
+    }
+
+    /// Whether the peer currently reports `node` as silent. After its own start or outage, it first
+    /// needs time to hear that node.
+    pub(super) fn witnesses_silence(&self, node: NodeId, now: u64) -> bool {
+        !self.is_silent(now)
+            && self.heard_since + DECLARE_DOWN_MILLIS <= self.heard_at
+            && self.report.peers.get(&node).is_some_and(|it| it.is_silent)
     }
 
     /// The peer's own observations, unless they are outdated.

@@ -116,6 +116,20 @@ fn peer_is_missed_only_if_other_nodes_hear_it() {
 }
 
 #[test]
+fn witness_of_a_silence_counts_only_after_it_has_been_heard_for_a_while() {
+    let mut nodes = Nodes::new();
+    let mut counts_after = |seconds, broken_links: &[[usize; 2]]| {
+        nodes.pass(seconds, &[0, 1], broken_links);
+        nodes.all[0].witnesses_silence(NodeId(1), NodeId(2))
+    };
+    assert!(!counts_after(1, &[]));
+    assert!(counts_after(2, &[]));
+    assert!(!counts_after(3, &[[0, 1]]));
+    assert!(!counts_after(1, &[]));
+    assert!(counts_after(2, &[]));
+}
+
+#[test]
 fn node_is_poorly_linked_only_while_more_links_fail_at_it_than_at_any_other() {
     let mut nodes = Nodes::new();
     for (one, other, expected) in [(0, 2, None), (1, 2, Some(NodeId(2))), (0, 1, None)] {

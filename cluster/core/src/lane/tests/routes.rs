@@ -287,7 +287,8 @@ fn partitioned_node_keeps_its_batches_for_unlogged_queues_for_a_limited_time() {
 fn node_that_loses_packets_waits_before_it_blames_a_silent_host() {
     let (mut net, [third, router, host]) = three();
     let node = net.id(third);
-    net.crash(host);
+    net.relays = false;
+    net.unlink(router, host);
     net.propose_to(ShardId::queues_of(net.id(host)), router, 1, &[10]);
     for _ in 0..8 {
         net.input(router, Input::LinkRetransmitting { node });
@@ -295,6 +296,21 @@ fn node_that_loses_packets_waits_before_it_blames_a_silent_host() {
     }
     assert_eq!(net.done(router), []);
     net.pass(5_000);
+    assert_eq!(net.done(router), [(1, Outcome::Refused)]);
+}
+
+#[test]
+fn node_with_recently_failed_links_blames_a_host_that_the_majority_cannot_hear() {
+    let (mut net, [third, router, host]) = three();
+    for node in [net.id(third), net.id(host)] {
+        net.input(router, Input::LinkRetransmitting { node });
+    }
+    net.pass(1_500);
+    assert!(net.lane(router).steadiness.is_poorly_linked(net.id(router)));
+    net.crash(host);
+    net.propose_to(ShardId::queues_of(net.id(host)), router, 1, &[10]);
+    net.pass(3_500);
+    // A batch without copies has this outcome for any cause, but doubt would delay it for 10 s.
     assert_eq!(net.done(router), [(1, Outcome::Refused)]);
 }
 
