@@ -1,6 +1,6 @@
 //! The parts of `check`, `ci` and `ci-long`, in the order in which they start.
 //!
-//! A part should need at most about ten minutes on two cores, without its builds. `.ci/run`
+//! A part should need at most about 20 minutes on two cores, without its builds. `.ci/run`
 //! installs the larger tools only for the parts that use them, so it repeats some of these names.
 
 use std::ops::RangeInclusive;
@@ -289,6 +289,7 @@ fn long_with_broker(workspace: &Workspace) -> Vec<Part> {
     let conformance = broker.suite("conformance");
     let faults = |filter: &str| broker.suite("faults").args([filter, "--skip", UPGRADES]);
     let [ledger, cluster] = ["[long] ledger_", "[long] cluster_"];
+    let partial = "[long] ledger_partial_";
     let others = faults("[long]").args(["--skip", ledger, "--skip", cluster]);
     let build_client = api_client_cargo(workspace, "build").arg("--locked");
     let build_client = Step::new("build the API client", build_client);
@@ -299,7 +300,8 @@ fn long_with_broker(workspace: &Workspace) -> Vec<Part> {
     vec![
         broker.part("conformance-1", conformance.clone()),
         broker.part("conformance-3", conformance.env("WARREN_CLUSTER", "3")),
-        broker.part("faults-ledger", faults(ledger)),
+        broker.part("faults-ledger", faults(ledger).args(["--skip", partial])),
+        broker.part("faults-partial", faults(partial)),
         broker.part("faults-cluster", faults(cluster)),
         broker.part("faults-others", others),
         broker.part("external", external).needs(build_client),
