@@ -96,6 +96,8 @@ install_client() {
         cargo info --quiet rabbitmqadmin@2.35.0 >/dev/null
         cp -rp "${CARGO_HOME:-$HOME/.cargo}"/registry/src/*/rabbitmqadmin-2.35.0/. .
         echo '[workspace]' >>Cargo.toml
+        # The crate's settings would optimise all dependencies, which takes several times as long.
+        rm .cargo/config.toml
         CARGO_PROFILE_DEV_DEBUG=false cargo test --locked --no-run --test integration --target-dir target \
             --message-format json | jq --raw-output 'select(.profile.test) | .executable' >suite
         ;;
