@@ -290,6 +290,12 @@ impl Forwarding {
 
     /// A deleted link must leave neither its queue at the source nor its state.
     fn delete_links(&mut self) {
+        // A restarted node takes its links back. If one is deleted during that move, no run cleans
+        // up, and the driver's sweep of orphans, which is not simulated, reports its queue.
+        self.wait("link-recovers", |it| {
+            let has_arrived = |run: &Run| run.host == it.preferred_host;
+            !it.runs.is_empty() && it.runs.iter().all(has_arrived)
+        });
         let keys = Vec::from_iter(self.runs.iter().map(|it| it.spec.key()));
         self.parameters.values_mut().for_each(|it| *it = None);
         self.wait("link-cleans-up", |it| {
