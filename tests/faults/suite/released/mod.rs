@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use tokio::runtime::Runtime;
 
 use crate::broker::Node;
@@ -53,14 +53,18 @@ fn binary_of(release: &str) -> Result<PathBuf> {
 /// Upgrades one node once its health check allows it, under checked load on the other nodes.
 /// Returns the number of publishes that were nacked.
 fn upgrade(context: &Context, runtime: &Runtime, trio: &mut Trio, node: usize) -> Result<u64> {
+    // On a busy machine, the load can keep a follower of the unoptimised release behind for good.
+    let http = trio.node(node).address("http");
+    let mut response = (0, String::new());
+    system::until("a node that may be stopped", WAIT_LIMIT, || {
+        response = http::send(&http, "GET", CRITICAL)?;
+        Ok(response.0 == 200)
+    })
+    .with_context(|| format!("node {node} has answered {response:?}"))?;
     let others = [1, 2].map(|next| trio.node((node + next) % 3).uri());
     let name = format!("upgrade-{node}");
     let mut load = runtime.block_on(Load::start(&name, QUEUES, &others, &others))?;
     runtime.block_on(load.goes_on(Instant::now(), FAILOVER_LIMIT))?;
-    let http = trio.node(node).address("http");
-    system::until("a node that may be stopped", WAIT_LIMIT, || {
-        Ok(http::send(&http, "GET", CRITICAL)?.0 == 200)
-    })?;
     trio.replace(node, &context.binary)?;
     runtime.block_on(load.goes_on(Instant::now(), FAILOVER_LIMIT))?;
     let tally = runtime.block_on(load.finish())?;
