@@ -1,11 +1,11 @@
 //! Opens the byte streams of shovels and federation links: to another broker, or to this node.
 
 use std::io;
-use std::net::{Ipv4Addr, ToSocketAddrs as _};
+use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, LazyLock};
 
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, lookup_host};
 use warren_broker_core::auth::identity::Identity;
 use warren_broker_core::client::ClientSession as _;
 use warren_broker_core::definitions::links::Address;
@@ -17,18 +17,19 @@ use crate::pipe::Pipe;
 use crate::socket::Socket;
 
 pub async fn remote(address: &Address) -> io::Result<TcpStream> {
-    let address = address.clone();
-    let lookup = move || resolve(&address, |host| (host, address.port).to_socket_addrs());
-    let candidates = tokio::task::spawn_blocking(lookup).await??;
-    let stream = TcpStream::connect(candidates.as_slice()).await?;
+    let candidates = resolve(address, |host| lookup_host((host, address.port))).await?;
+    let stream = TcpStream::connect(Vec::from_iter(candidates).as_slice()).await?;
     crate::listener::tune(&stream)?;
     Ok(stream)
 }
 
 /// Tries the URI's spelling and then lower case, because musl reads `/etc/hosts` case-sensitively.
-fn resolve<T>(address: &Address, lookup: impl Fn(&str) -> io::Result<T>) -> io::Result<T> {
-    match lookup(&address.spelling) {
-        Err(_) if address.spelling != address.host => lookup(&address.host),
+async fn resolve<T, F>(address: &Address, lookup: impl Fn(String) -> F) -> io::Result<T>
+where
+    F: Future<Output = io::Result<T>>,
+{
+    match lookup(address.spelling.clone()).await {
+        Err(_) if address.spelling != address.host => lookup(address.host.clone()).await,
         result => result,
     }
 }
@@ -58,19 +59,21 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn case_sensitive_resolver_finds_the_spelling_of_the_uri_or_lower_case() {
+    #[tokio::test]
+    async fn case_sensitive_resolver_finds_the_spelling_of_the_uri_or_lower_case() {
         let uri = Uri::parse("amqp://BrokerA").unwrap();
         let address = uri.address.unwrap();
-        let is_found = |known: &str| {
-            let lookup = |host: &str| match host == known {
-                true => Ok(()),
-                false => Err(io::ErrorKind::NotFound.into()),
+        let is_found = async |known: &str| {
+            let lookup = |host: String| async move {
+                match host == known {
+                    true => Ok(()),
+                    false => Err(io::ErrorKind::NotFound.into()),
+                }
             };
-            resolve(&address, lookup).is_ok()
+            resolve(&address, lookup).await.is_ok()
         };
-        assert!(is_found("BrokerA"));
-        assert!(is_found("brokera"));
-        assert!(!is_found("other"));
+        assert!(is_found("BrokerA").await);
+        assert!(is_found("brokera").await);
+        assert!(!is_found("other").await);
     }
 }
