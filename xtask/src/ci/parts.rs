@@ -268,11 +268,13 @@ pub(super) fn long(workspace: &Workspace) -> Vec<Part> {
         api_client(workspace),
         fuzz(),
     ]);
-    parts.extend(
-        platforms::TARGETS.map(|(target, _)| {
-            background(&format!("platform-{target}"), own(&["platforms", target]))
-        }),
-    );
+    for (target, _) in platforms::TARGETS {
+        // The packages below compile the musl targets.
+        if !target.ends_with("-musl") {
+            let name = format!("platform-{target}");
+            parts.push(background(&name, own(&["platforms", target])));
+        }
+    }
     parts.extend(["x86_64", "aarch64"].map(|architecture| {
         let name = format!("platform-packages-{architecture}");
         let call = own(&["platforms", "--run", architecture, "--profile", "release"]);
