@@ -130,11 +130,12 @@ def main() -> None:
         check = check_archive if file.suffix == ".gz" else check_package
         check(arguments.root, file, emulator)
         return
+    environment = {name: value for name, value in os.environ.items() if name in ("PATH", "QEMU_CPU")}
     for file in arguments.files:
         with tempfile.TemporaryDirectory() as root:
             flags = [f"--root={root}", *(f"--emulator={name}" for name in emulator)]
             command = [*UNSHARE, sys.executable, __file__, *flags, file.resolve()]
-            subprocess.run(command, env={"PATH": os.environ["PATH"]}, umask=0o022, timeout=PACKAGE_SECONDS, check=True)
+            subprocess.run(command, env=environment, umask=0o022, timeout=PACKAGE_SECONDS, check=True)
         print(f"ok {file.name}", flush=True)
 
 

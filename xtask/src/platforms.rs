@@ -62,6 +62,7 @@ pub(crate) fn run(options: Options) -> Result<()> {
         .arg(text(&workspace.root.join("tests/package/install.py")))
         .args(target.emulator().map(|name| format!("--emulator={name}")))
         .args([names.archive, names.deb, names.rpm].map(|name| text(&packages.join(name))))
+        .env("QEMU_CPU", emulated_cpu(target))
         .run()?;
 
     let warren = extract(target, packages, &scratch)?;
@@ -115,17 +116,21 @@ fn extract(target: Target, packages: &Path, directory: &Path) -> Result<PathBuf>
     let Some(emulator) = target.emulator() else {
         return Ok(directory.join("warren"));
     };
-    // Unlike a binfmt_misc entry, a script changes nothing outside this directory. Naming a CPU
-    // avoids the default's pointer authentication and SVE, which are very slow to emulate.
-    let cpu = match target {
-        Target::X86_64 => "max",
-        Target::Aarch64 => "neoverse-n1",
-    };
+    // Unlike a binfmt_misc entry, a script changes nothing outside this directory.
+    let cpu = emulated_cpu(target);
     let script = format!("#!/bin/sh\nexec {emulator} -cpu {cpu} \"${{0%/*}}/warren\" \"$@\"\n");
     let launcher = directory.join("emulated");
     fs::write(&launcher, script)?;
     fs::set_permissions(&launcher, fs::Permissions::from_mode(0o755))?;
     Ok(launcher)
+}
+
+/// QEMU's default for ARM has pointer authentication and SVE, which are very slow to emulate.
+fn emulated_cpu(target: Target) -> &'static str {
+    match target {
+        Target::X86_64 => "max",
+        Target::Aarch64 => "neoverse-n1",
+    }
 }
 
 fn run_suite(suite: Call, warren: &Path) -> Result<()> {
