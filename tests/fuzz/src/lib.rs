@@ -1,5 +1,5 @@
 //! Shared code of the fuzz targets in `tests/`, which cover the decoders of untrusted input. They
-//! run briefly under `cargo test`, and for `BOLERO_RANDOM_TEST_TIME_MS` under `cargo xtask ci`.
+//! run briefly under `cargo test`, and for `BOLERO_RANDOM_TEST_TIME_MS` in `cargo xtask ci-long`.
 
 use bolero::ValueGenerator;
 use bolero::generator::TypeGeneratorWithParams;

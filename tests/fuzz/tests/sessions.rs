@@ -331,6 +331,20 @@ fn sessions() {
         .for_each(|bytes: &Vec<u8>| run(Protocol::Amqp091, bytes));
 }
 
+/// During an alarm, an acknowledgement overtakes deferred frames. The disconnect replays them, and
+/// a declaration among them needs the backend's permission.
+#[test]
+fn session_ends_if_its_disconnect_asks_the_backend() {
+    let choices = [
+        182, 72, 11, 160, 164, 120, 62, 2, 136, 200, 83, 44, 240, 111, 130, 20, 250, 167, 184, 165,
+        251, 236, 24, 158, 90, 70, 234, 127, 220, 38, 237, 85, 243, 81, 183, 59, 224, 168, 60, 40,
+        67, 225, 192, 253, 118, 95, 182, 13, 110, 158, 148, 191, 96, 175, 213, 55, 206, 12, 124,
+        111, 225, 151, 100, 115, 194, 42, 93, 5, 121, 183, 75, 113, 174, 117, 187, 9, 169, 21, 73,
+        183, 246, 202, 60,
+    ];
+    run(Protocol::Amqp091, &choices);
+}
+
 #[test]
 fn amqp10_sessions() {
     bolero::check!()

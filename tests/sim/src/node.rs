@@ -554,6 +554,12 @@ impl Node {
             }
             session.pump(now, &env, &mut work);
         }
+        self.end_turn(id, served, now, work);
+        used
+    }
+
+    /// Submits a session's work, answers its questions to the backend, and drops it if it is over.
+    fn end_turn(&mut self, id: SessionId, mut served: Box<Served>, now: Instant, mut work: Work) {
         let decided_at = now.plus_millis(self.backend_delay_millis);
         served
             .decisions
@@ -562,14 +568,8 @@ impl Node {
             let decided = served.decisions.extract_if(.., |it| it.0 <= now);
             served.events.extend(decided.map(|it| it.1));
         }
-        let is_over = served.lost && session.is_over();
         self.submit(id, &mut work);
-        self.keep_session(id, served, is_over);
-        used
-    }
-
-    fn keep_session(&mut self, id: SessionId, served: Box<Served>, is_over: bool) {
-        if is_over {
+        if served.lost && served.session.is_over() {
             let left = orphans::of_session(&self.topology, id).into_iter();
             self.noted.extend(left.map(NodeTask::Cleanup));
         } else {
@@ -648,9 +648,7 @@ impl Node {
         let mut work = Work::default();
         served.session.handle_disconnect(now, &env, &mut work);
         served.lost = true;
-        let is_over = served.session.is_over();
-        self.submit(id, &mut work);
-        self.keep_session(id, served, is_over);
+        self.end_turn(id, served, now, work);
     }
 }
 

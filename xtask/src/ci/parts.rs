@@ -398,7 +398,7 @@ fn simulation(workspace: &Workspace, name: &str, mode: &Mode, seeds: RangeInclus
 }
 
 fn fuzz() -> Part {
-    let call = test(OPTIMISED).args(["-p", FUZZ, "--tests"]);
+    let call = test(OPTIMISED).args(["-p", FUZZ, "--tests", "--no-fail-fast"]);
     let call = call.env("BOLERO_RANDOM_TEST_TIME_MS", FUZZ_MILLIS.to_string());
     background("fuzz", call)
 }
