@@ -47,6 +47,24 @@ fn reduced_credit_returns_messages_in_flight_even_on_a_settled_link() {
 }
 
 #[test]
+fn reduced_credit_keeps_the_order_of_unsent_and_released_messages() {
+    for kind in ["classic", "quorum"] {
+        let mut rig = Rig::new();
+        rig.request("PUT /queues/new", &[("x-queue-type", kind)]);
+        rig.fill("/queues/new", "abcd");
+        // The second reduction returns only "b", while "c" still waits.
+        for (limit, received) in [(3, &["a"][..]), (2, &[])] {
+            rig.world.hold = true;
+            rig.allow(1, limit, false);
+            rig.allow(1, 1, false);
+            assert_eq!(rig.release(), received, "{kind}");
+        }
+        assert_eq!(rig.settle(1, 1, DeliveryState::Released), NOTHING);
+        assert_eq!(rig.allow(1, 9, false), ["a", "b", "c", "d"], "{kind}");
+    }
+}
+
+#[test]
 fn session_window_suspends_a_message_and_its_drain() {
     let (mut rig, long) = (Rig::with(|it| it.window = 2), "x".repeat(1000));
     rig.fill("/queues/q1", "");

@@ -119,13 +119,14 @@ impl Empty for Extras {
 
 impl Extras {
     /// Returns a message to the order of delivery.
-    pub(super) fn requeue(&mut self, id: u64, queue: &Queue) {
-        // In a classic queue, a requeued message returns to its position among the priorities.
-        let by_rank = queue.has_levels && !queue.is_quorum();
-        match queue.messages.get(id).filter(|_| by_rank) {
-            Some(message) => self.levels.insert(queue.rank(message.band), id),
-            None if queue.is_quorum() => self.requeued.push(id),
-            None => self.requeued.insert(id),
+    pub(super) fn requeue(&mut self, id: u64, was_sent: bool, queue: &Queue) {
+        let rank = queue.messages.get(id).map(|it| queue.rank(it.band));
+        match (queue.is_quorum(), rank) {
+            (true, Some(rank)) if !was_sent => self.requeued.insert_unsent(id, rank),
+            (true, _) => self.requeued.push(id),
+            // In a classic queue, a requeued message returns to its position among the priorities.
+            (false, Some(rank)) if queue.has_levels => self.levels.insert(rank, id),
+            (false, _) => self.requeued.insert(id),
         }
         if let Some(groups) = &mut self.groups {
             groups.requeued(id);

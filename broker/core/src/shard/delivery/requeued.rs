@@ -3,17 +3,25 @@
 //! A classic queue redelivers them in id order. A quorum queue uses the order of requeueing, so
 //! that a poison message does not block the others, and counts the deliveries of each message.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-/// The first sort key of messages in the order of requeueing. It is above all ids.
-const BY_RETURN: u64 = 1 << 62;
+/// The position of a message in the order of redelivery.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum SortKey {
+    Id(u64),
+    /// With the number of the return.
+    Returned(u64),
+    /// With the message's rank and id.
+    Unsent(Reverse<u8>, u64),
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Requeued {
     /// A map from sort key to id. The lowest key is delivered first.
-    turns: BTreeMap<u64, u64>,
+    turns: BTreeMap<SortKey, u64>,
     /// A map from id to sort key, for the keys that are not the id.
-    keys: BTreeMap<u64, u64>,
+    keys: BTreeMap<u64, SortKey>,
     returns: u64,
     /// In a quorum queue, the number of earlier deliveries of each message, even while it is
     /// unacknowledged.
@@ -33,13 +41,21 @@ impl Requeued {
 
     /// Requeues a message at its original position.
     pub(super) fn insert(&mut self, id: u64) {
-        self.turns.insert(id, id);
+        self.turns.insert(SortKey::Id(id), id);
     }
 
-    /// Requeues a message behind all other requeued ones.
+    /// Requeues a message behind the others that clients have returned.
     pub(super) fn push(&mut self, id: u64) {
         self.returns += 1;
-        let key = BY_RETURN + self.returns;
+        let key = SortKey::Returned(self.returns);
+        self.turns.insert(key, id);
+        self.keys.insert(id, key);
+    }
+
+    /// Requeues a message that did not reach its client. It stays behind the messages that the
+    /// client has received, even if those are returned later.
+    pub(super) fn insert_unsent(&mut self, id: u64, rank: u8) {
+        let key = SortKey::Unsent(Reverse(rank), id);
         self.turns.insert(key, id);
         self.keys.insert(id, key);
     }
@@ -62,10 +78,7 @@ impl Requeued {
 
     /// Removes an id, and returns whether it was present.
     pub(super) fn remove(&mut self, id: u64) -> bool {
-        let key = match self.keys.is_empty() {
-            true => id,
-            false => self.keys.remove(&id).unwrap_or(id),
-        };
+        let key = self.keys.remove(&id).unwrap_or(SortKey::Id(id));
         self.turns.remove(&key).is_some()
     }
 
@@ -125,6 +138,17 @@ impl Requeued {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn unsent_messages_follow_returned_ones_by_rank_and_id() {
+        let mut requeued = Requeued::default();
+        for (id, rank) in [(2, 4), (3, 9), (1, 4), (4, 4)] {
+            requeued.insert_unsent(id, rank);
+        }
+        requeued.push(7);
+        assert!(requeued.remove(4));
+        assert_eq!(requeued.take(), [7, 3, 1, 2]);
+    }
 
     #[test]
     fn messages_are_ordered_by_id_or_by_the_time_of_requeueing() {

@@ -275,7 +275,7 @@ impl Delivery {
                 return;
             }
             entry.state = State::Requeued;
-            extras.requeue(id, queue);
+            extras.requeue(id, was_sent, queue);
         });
         if count > 0 {
             self.finish_requeue(queue, span, &over_limit, serve, bodies);
