@@ -14,6 +14,8 @@ pub(super) struct Pipe {
     session: SessionId,
     /// No bytes pass until then. After a close, the node notices it at that time.
     pub(super) stalled_until: u64,
+    /// The node receives at most this many bytes per round.
+    pub(super) round_bytes: usize,
 }
 
 impl Pipe {
@@ -38,6 +40,7 @@ impl Pipe {
             incarnation,
             session,
             stalled_until: 0,
+            round_bytes: usize::MAX,
         })
     }
 
@@ -60,7 +63,8 @@ impl Pipe {
         }
         let (sent, unread) = (is_open && !wire.output.is_empty(), wire.input.len());
         if sent {
-            node.receive(self.session, &wire.output.split());
+            let count = wire.output.len().min(self.round_bytes);
+            node.receive(self.session, &wire.output.split_to(count));
         }
         node.turn(self.session, now, usize::MAX);
         if is_open && wire.wants_input() {

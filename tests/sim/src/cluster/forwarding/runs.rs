@@ -260,7 +260,9 @@ impl Forwarding {
                 let remote = remote.map(|host| (REMOTE, host.expect("a host of the scenario")));
                 let place = remote.unwrap_or((HOME, run.host));
                 run.pipes[end as usize] = Pipe::open(&mut self.sites, place, remote.is_none());
-                if run.pipes[end as usize].is_none() {
+                if let Some(pipe) = &mut run.pipes[end as usize] {
+                    pipe.round_bytes = self.scenario.round_bytes;
+                } else {
                     run.link.lost(end, "cannot connect".to_owned());
                     run.has_input = true;
                 }

@@ -60,12 +60,33 @@ pub(super) struct Scenario {
     pub(super) stops: u64,
     /// Crashes, pauses, partitions and broken connections.
     pub(super) faults: u64,
+    /// The bytes that each of the link's sockets sends per round. A small number splits a burst of
+    /// publishes, so that a full queue can refuse one and accept the next.
+    pub(super) round_bytes: usize,
     /// Whether the source and the destination speak AMQP 1.0.
     pub(super) uses_amqp10: [bool; 2],
 }
 
 impl Scenario {
     pub(super) fn draw(rng: &mut Rng) -> Self {
+        let scenario = Self::draw_any(rng);
+        if scenario.source != Source::Queue || !rng.permille(300) {
+            return scenario;
+        }
+        // Independent choices would rarely stop a link that holds refused messages, in a run
+        // without any fault that excuses a failed delivery or a changed order.
+        Self {
+            has_exchange: false,
+            obstacle: Obstacle::Full,
+            prefetch: 20,
+            messages: 200,
+            stops: 4,
+            faults: 0,
+            ..scenario
+        }
+    }
+
+    fn draw_any(rng: &mut Rng) -> Self {
         let starts = [None, Some("next"), Some("first"), Some("last"), Some("1s")];
         let stream = Source::Stream(any(rng, &starts));
         let source = any(
@@ -108,6 +129,7 @@ impl Scenario {
             messages: any(rng, &[30, 100, 200]),
             stops: any(rng, &[0, 1, 4]),
             faults,
+            round_bytes: any(rng, &[50, usize::MAX]),
             uses_amqp10: [false; 2],
         }
         .with_protocols(is_shovel, rng)
