@@ -211,6 +211,10 @@ impl Node {
 
     /// A queue that exceeds its length limit, in a shard that the node leads.
     pub(crate) fn too_long(&self) -> Option<QueueId> {
+        // A stopping lane may still apply a new limit, but leaves the eviction to the next leader.
+        if matches!(self.phase, Phase::Stopping | Phase::Stopped) {
+            return None;
+        }
         let shards = (1..=self.options.lane.shards).map(ShardId);
         let led = shards.filter(|shard| {
             let status = self.lane.status(*shard);
