@@ -296,7 +296,7 @@ impl Log {
         (at.segment == to.segment).then_some(to)
     }
 
-    fn choose_victim(&self) -> Option<Victim> {
+    fn choose_victim(&mut self) -> Option<Victim> {
         if self.full {
             return None;
         }
@@ -306,6 +306,10 @@ impl Log {
         let covers = &self.checkpoints.covers;
         let erased = || main.victim_among(&self.erasure.segments, covers);
         if let Some(number) = main.victim(spared, free_space, covers).or_else(erased) {
+            // The copies take free space, which the next compaction needs again.
+            if self.is_short_of_space() {
+                self.not_recyclable.insert(number);
+            }
             return Some(Victim::new(SegmentId(number), main, tail));
         }
         let compacted = &self.store.compacted;

@@ -298,10 +298,18 @@ impl Log {
     pub(super) fn needs_recycled_space(&self) -> bool {
         let covers = &self.checkpoints.covers;
         let has_victim = || self.store.segments.victim(0, u64::MAX, covers).is_some();
-        !self.recycled.is_empty()
-            && self.checkpoints_lack_space()
-            && !self.main.waits_for_file()
-            && (self.due_to_free().is_some() || has_victim())
+        if self.recycled.is_empty() || self.main.waits_for_file() {
+            return false;
+        }
+        self.copies_lack_space()
+            || self.checkpoints_lack_space() && (self.due_to_free().is_some() || has_victim())
+    }
+
+    /// Whether a compaction would free space, but its copies do not fit.
+    fn copies_lack_space(&self) -> bool {
+        let series = [&self.store.segments, &self.store.compacted];
+        let space = self.space_for_copies();
+        self.is_short_of_space() && series.iter().any(|it| it.has_victim_above(space))
     }
 
     /// Whether checkpoints and the current compaction still fit after `bytes` are used.

@@ -227,8 +227,8 @@ pub struct Log {
     estimate: disk_budget::Estimate,
     /// The space that is reserved for the entries of this step ([`Log::expect_entries`]).
     arriving_bytes: u64,
-    /// Segments whose files are too small to be recycled.
-    small_files: BTreeSet<u32>,
+    /// The segments that were created small, or compacted, because the disk was full.
+    not_recyclable: BTreeSet<u32>,
     /// A file could not be created or written, because the disk is full.
     full: bool,
     /// The number of times that a full disk has lost adopted bodies ([`Log::adopted_losses`]).
@@ -318,7 +318,7 @@ impl Log {
             estimate: disk_budget::Estimate::default(),
 
             arriving_bytes: 0,
-            small_files: BTreeSet::new(),
+            not_recyclable: BTreeSet::new(),
             full: false,
             adopted_losses: 0,
             repaired: VecDeque::new(),

@@ -99,7 +99,7 @@ impl Log {
                     .shrink(number, size.min(half).max(self.file_bytes_min()));
                 let zeroed = self.main.zeroed_bytes(number);
                 if zeroed < u64::from(self.options.segment_bytes) {
-                    self.small_files.insert(number);
+                    self.not_recyclable.insert(number);
                 }
                 (
                     Op::Create {
@@ -144,7 +144,7 @@ impl Log {
             let covers = &self.checkpoints.covers;
             for (number, used) in self.store.segments.take_dead(covers, u32::MAX) {
                 self.store.extents.forget(SegmentId(number));
-                let usual = !self.small_files.remove(&number)
+                let usual = !self.not_recyclable.remove(&number)
                     && number >= self.first
                     && used <= self.options.segment_bytes;
                 if usual {

@@ -448,6 +448,13 @@ impl Segments {
             .map(|(number, _)| number)
     }
 
+    /// Whether a full disk should compact a segment whose copies exceed `bytes`, now or after a
+    /// checkpoint.
+    pub(super) fn has_victim_above(&self, bytes: u64) -> bool {
+        self.old(0)
+            .any(|(_, it)| !it.stuck && it.is_worth_emptying(0) && it.copy_bytes() > bytes)
+    }
+
     /// The disk space that copies of a segment's live bodies take.
     pub(super) fn copy_bytes(&self, number: u32) -> u64 {
         let at = number.wrapping_sub(self.first) as usize;

@@ -283,6 +283,36 @@ fn recycled_segment_is_deleted_only_if_a_useful_checkpoint_needs_its_space() {
     );
 }
 
+/// Fills a disk with ten messages per segment, leaves `free` bytes, and then consumes `ids`.
+fn consume_on_a_full_disk(free: u64, ids: impl Iterator<Item = u64>) -> Model {
+    let options = Options {
+        segment_bytes: 256 << 10,
+        ..small()
+    };
+    let mut model = Model::new(25, 1, options);
+    model.disk.set_bytes_limit(3 << 20);
+    fill(&mut model, 0, 25_000, Log::has_space_for);
+    model.disk.set_bytes_limit(model.disk.used_bytes() + free);
+    measure(&mut model);
+    model.append(0, &Vec::from_iter(ids.map(|id| settle(1, id))));
+    (0..30).for_each(|_| measure(&mut model));
+    model.check_bodies();
+    model
+}
+
+/// Regression: each compaction turned free space into a recycled segment, until no copies fitted.
+#[test]
+fn compaction_on_a_full_disk_adds_to_the_free_space() {
+    let model = consume_on_a_full_disk(180_000, 11..=15);
+    assert!(model.disk.free_bytes() > 300_000);
+}
+
+#[test]
+fn compaction_gets_the_space_of_a_recycled_segment() {
+    let model = consume_on_a_full_disk(80_000, (11..=20).chain((21..=80).step_by(2)));
+    assert!(model.log.space_for_publishes().is_some());
+}
+
 #[test]
 fn publishes_leave_space_for_the_next_checkpoints() {
     let mut model = Model::new(24, 2, small());
