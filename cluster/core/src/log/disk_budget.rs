@@ -305,11 +305,19 @@ impl Log {
             || self.checkpoints_lack_space() && (self.due_to_free().is_some() || has_victim())
     }
 
-    /// Whether a compaction would free space, but its copies do not fit.
+    /// Whether compaction would free space, but stands still because no copies fit.
     fn copies_lack_space(&self) -> bool {
         let series = [&self.store.segments, &self.store.compacted];
         let space = self.space_for_copies();
-        self.is_short_of_space() && series.iter().any(|it| it.has_victim_above(space))
+        let smallest = || {
+            series
+                .iter()
+                .filter_map(|it| it.smallest_victim_bytes())
+                .min()
+        };
+        self.is_short_of_space()
+            && self.copies.reserved_bytes() == 0
+            && smallest().is_some_and(|bytes| bytes > space)
     }
 
     /// Whether checkpoints and the current compaction still fit after `bytes` are used.

@@ -448,11 +448,12 @@ impl Segments {
             .map(|(number, _)| number)
     }
 
-    /// Whether a full disk should compact a segment whose copies exceed `bytes`, now or after a
-    /// checkpoint.
-    pub(super) fn has_victim_above(&self, bytes: u64) -> bool {
+    /// The least space that a full disk needs to compact a segment, now or after a checkpoint.
+    pub(super) fn smallest_victim_bytes(&self) -> Option<u64> {
         self.old(0)
-            .any(|(_, it)| !it.stuck && it.is_worth_emptying(0) && it.copy_bytes() > bytes)
+            .filter(|(_, it)| it.live_count > 0 && !it.stuck && it.is_worth_emptying(0))
+            .map(|(_, it)| it.copy_bytes())
+            .min()
     }
 
     /// The disk space that copies of a segment's live bodies take.
