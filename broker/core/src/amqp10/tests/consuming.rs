@@ -60,6 +60,13 @@ fn reduced_credit_keeps_the_order_of_unsent_and_released_messages() {
             assert_eq!(rig.release(), received, "{kind}");
         }
         assert_eq!(rig.settle(1, 1, DeliveryState::Released), NOTHING);
+        assert_eq!(rig.allow(1, 5, false), ["a", "b", "c", "d"], "{kind}");
+
+        assert_eq!(rig.settle(2, 5, DeliveryState::Released), NOTHING);
+        rig.world.hold = true;
+        rig.allow(1, 7, false);
+        rig.allow(1, 5, false);
+        assert_eq!(rig.release(), NOTHING);
         assert_eq!(rig.allow(1, 9, false), ["a", "b", "c", "d"], "{kind}");
     }
 }

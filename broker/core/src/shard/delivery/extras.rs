@@ -122,6 +122,10 @@ impl Extras {
     pub(super) fn requeue(&mut self, id: u64, was_sent: bool, queue: &Queue) {
         let rank = queue.messages.get(id).map(|it| queue.rank(it.band));
         match (queue.is_quorum(), rank) {
+            // An unsent redelivery returns to the front of the messages that had waited behind it.
+            (true, _) if !was_sent && !queue.has_levels && self.requeued.ends_after(id) => {
+                self.requeued.insert(id);
+            }
             (true, Some(rank)) if !was_sent => self.requeued.insert_unsent(id, rank),
             (true, _) => self.requeued.push(id),
             // In a classic queue, a requeued message returns to its position among the priorities.

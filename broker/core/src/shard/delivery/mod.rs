@@ -8,7 +8,7 @@
 //! - A message has at most one holder. Once its removal is proposed, it has none and gets none.
 //! - A consumer holds no more messages than its prefetch, and is sent no more than its window.
 //! - Requeued messages are delivered before newer ones. They keep their original order, except in
-//!   quorum queues, which use the order of requeueing. A queue with [`groups`] has its own order.
+//!   quorum queues (see [`requeued`]). A queue with [`groups`] has its own order.
 //! - In a logged shard, no message at or above the queue's reservation is delivered.
 //! - A message whose body is lost is quarantined, and later messages are still delivered.
 //!

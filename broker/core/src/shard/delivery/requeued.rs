@@ -2,6 +2,7 @@
 //!
 //! A classic queue redelivers them in id order. A quorum queue uses the order of requeueing, so
 //! that a poison message does not block the others, and counts the deliveries of each message.
+//! Messages that never reached their client keep their original order there too (decision 0131).
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -58,6 +59,12 @@ impl Requeued {
         let key = SortKey::Unsent(Reverse(rank), id);
         self.turns.insert(key, id);
         self.keys.insert(id, key);
+    }
+
+    /// Whether the last waiting message, apart from unsent ones, is newer than `id`.
+    pub(super) fn ends_after(&self, id: u64) -> bool {
+        let last = self.turns.range(..=SortKey::Returned(u64::MAX)).next_back();
+        last.is_some_and(|(_, last)| *last > id)
     }
 
     /// Counts a delivery. `times` is the number of earlier ones, if this leader has counted none.
