@@ -99,6 +99,7 @@ const LATENCY: Mode = Mode {
     seeds_per_part: LONG_SEEDS,
 };
 const LONG_SEEDS: u64 = 1_000;
+const LONG_SEEDS_PROFILE: &str = "seeds";
 const BREAKS_PER_PART: usize = 12;
 
 /// Running time per fuzz target.
@@ -218,7 +219,7 @@ pub(super) fn gate(workspace: &Workspace) -> Vec<Part> {
     ];
     parts.extend(MODES.iter().chain([&LATENCY]).map(|mode| {
         let name = format!("sim-{}", mode.name);
-        simulation(workspace, &name, mode, 1..=mode.gate_seeds)
+        simulation(workspace, OPTIMISED, &name, mode, 1..=mode.gate_seeds)
     }));
     parts.extend([
         Part::background("clippy", [clippy(&["--workspace"])]),
@@ -242,7 +243,7 @@ pub(super) fn long(workspace: &Workspace) -> Vec<Part> {
         parts.extend((0..LONG_SEEDS.div_ceil(size)).map(|index| {
             let name = format!("sim-{}-{}", mode.name, index + 1);
             let seeds = index * size + 1..=LONG_SEEDS.min((index + 1) * size);
-            simulation(workspace, &name, mode, seeds)
+            simulation(workspace, LONG_SEEDS_PROFILE, &name, mode, seeds)
         }));
     }
     // Cluster seeds find the most faults.
@@ -389,12 +390,18 @@ impl Broker<'_> {
     }
 }
 
-fn simulation(workspace: &Workspace, name: &str, mode: &Mode, seeds: RangeInclusive<u64>) -> Part {
+fn simulation(
+    workspace: &Workspace,
+    profile: &str,
+    name: &str,
+    mode: &Mode,
+    seeds: RangeInclusive<u64>,
+) -> Part {
     let (first, last) = seeds.into_inner();
-    let call = sim::seeds(workspace, OPTIMISED, last - first + 1);
+    let call = sim::seeds(workspace, profile, last - first + 1);
     let call = call.args(["--start", &first.to_string()]).args(mode.flag);
     let step = Step::new(&format!("{} seeds {first} to {last}", mode.name), call);
-    Part::background(name, [step]).needs(Step::new("build the simulator", sim::build(OPTIMISED)))
+    Part::background(name, [step]).needs(Step::new("build the simulator", sim::build(profile)))
 }
 
 fn fuzz() -> Part {
