@@ -70,7 +70,7 @@ pub(super) struct DefinitionsLease {
     leads_since: Option<Instant>,
     /// Two samples of this node's version, taken `BEHIND_MILLIS` apart. The older one is first.
     samples: [(Instant, Version); 2],
-    /// The members of shard 0 at the last step.
+    /// The members of shard 0 at the last update.
     members: Vec<NodeId>,
     /// Removed members that may still be fresh, and the times of their removal.
     left: Vec<(NodeId, Instant)>,
@@ -143,14 +143,15 @@ impl DefinitionsLease {
     }
 
     /// Whether only the members and [`Self::others`] can lack this version. A node that has just
-    /// started needs the leader's report to learn of members that left earlier.
+    /// started, or was cut off, needs the leader's report to learn of members that it never saw.
     pub(super) fn knows_all(&self, version: Version, now: Instant) -> bool {
         let lasts = |started_at: Instant| now < started_at.plus_millis(LEFT_MILLIS);
-        self.alone || self.reported.0 >= version || !self.started_at.is_none_or(lasts)
+        let has_followed = self.has_recent_report(now) && !self.started_at.is_none_or(lasts);
+        self.alone || self.reported.0 >= version || has_followed
     }
 
-    /// Notes the members that were removed since the last step.
-    fn update_members(&mut self, members: &Members, now: Instant) {
+    /// Notes the members that were removed since the last call.
+    pub(super) fn update_members(&mut self, members: &Members, now: Instant) {
         self.started_at.get_or_insert(now);
         let lasts = |(_, since): &(NodeId, Instant)| now < since.plus_millis(LEFT_MILLIS);
         self.left.retain(lasts);
@@ -490,7 +491,7 @@ mod tests {
     }
 
     #[test]
-    fn restarted_node_needs_the_leader_to_learn_of_removed_members() {
+    fn restarted_or_isolated_node_needs_the_leader_to_learn_of_removed_members() {
         let at = |millis: u64| Instant(5_000_000).plus_millis(millis);
         let (reported, next) = (Version(7), Version(8));
         let mut lease = DefinitionsLease::default();
@@ -502,6 +503,9 @@ mod tests {
             "the leader names all others"
         );
         assert!(!lease.knows_all(next, at(2)), "as of then");
+        assert!(!lease.knows_all(next, at(LEFT_MILLIS)), "it was cut off");
+        let later = at(LEFT_MILLIS - 1);
+        lease.receive_grant((later.0, reported), &[], reported, later);
         assert!(
             lease.knows_all(next, at(LEFT_MILLIS)),
             "it would have seen it"

@@ -487,13 +487,19 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         now: Now,
         outputs: &mut Outputs<M::Effect, T>,
     ) {
+        if responses.is_empty() {
+            return;
+        }
+        // This step may also have removed a member, which keeps its lease for a while.
+        let members = self.rows[DEFINITIONS].consensus().members();
+        self.definitions_lease.update_members(members, now.mono);
         let routers = Routers {
             me: self.options.node,
-            members: self.rows[DEFINITIONS].consensus().members(),
+            members,
             lease: &self.definitions_lease,
             now: now.mono,
         };
-        if at != DEFINITIONS && !responses.is_empty() {
+        if at != DEFINITIONS {
             self.row_sync.urgent_version = self.rows[LOCAL_ROWS].machine().version();
         }
         let may_hold = self.lifecycle.is_running();

@@ -374,6 +374,44 @@ fn last_node_waits_for_the_lease_of_a_removed_member() {
     assert_eq!(net.committed(leader), [2]);
 }
 
+/// The leader's last report to the slow node is from a time when the removed member had no lease.
+#[test]
+fn node_that_applies_a_change_and_a_removal_in_one_step_waits_for_the_removed_member() {
+    let mut net = Net::founded_by((1..=5).map(NodeId).collect(), 5, 1);
+    (0..5).for_each(|a| (0..a).for_each(|b| net.link(a, b)));
+    net.pass(5_000);
+    let leads = |at: &usize| net.lane(*at).rows[0].serving_term().is_some();
+    let leader = (0..5).find(leads).expect("a leader is elected");
+    let (slow, removed) = ((leader + 1) % 5, (leader + 2) % 5);
+    let others = || (0..5).filter(|at| *at != removed);
+    put(&mut net, slow, 1);
+    net.pass(400);
+    assert_eq!(net.committed(slow), [1]);
+    others().for_each(|at| net.unlink(at, removed));
+    net.pass(1_400);
+
+    net.stalled = Some(leader);
+    put(&mut net, slow, 2);
+    let transaction = std::mem::take(&mut net.nodes[leader].inputs);
+    net.stalled = Some(slow);
+    others().for_each(|at| net.link(at, removed));
+    net.pass(240);
+    others().for_each(|at| net.unlink(at, removed));
+    net.nodes[leader].inputs = transaction;
+    remove(&mut net, leader, removed);
+
+    // No newer report arrives before the entries are applied.
+    net.drop_silently(leader, slow);
+    net.stalled = None;
+    assert!(fresh(&net, removed) > 200);
+    while fresh(&net, removed) > 0 {
+        assert_eq!(net.committed(slow), [], "it may route without the row");
+        net.pass(40);
+    }
+    net.pass(1_000);
+    assert_eq!(net.committed(slow), [2]);
+}
+
 #[test]
 fn last_node_of_a_shrunk_cluster_responds_immediately() {
     let (mut net, [leader, one, other]) = cluster();

@@ -33,6 +33,8 @@ pub(super) struct Net {
     pub(super) held_up: Option<usize>,
     /// Whether a node takes no steps while it has a part of an install of the definitions.
     pub(super) pauses_staging: bool,
+    /// This node takes no steps, so its inputs accumulate.
+    pub(super) stalled: Option<usize>,
     waiting: VecDeque<Input<Ask, u32>>,
     pub(super) now: Now,
     /// The nodes that start with a replica of every logged shard.
@@ -90,6 +92,7 @@ impl Net {
             relays: true,
             held_up: None,
             pauses_staging: false,
+            stalled: None,
             waiting: VecDeque::new(),
             now: Now {
                 wall: Time(1_000_000),
@@ -234,7 +237,7 @@ impl Net {
     }
 
     fn step(&mut self, at: usize) -> bool {
-        if self.pauses_staging && !self.nodes[at].staged.is_empty() {
+        if self.stalled == Some(at) || self.pauses_staging && !self.nodes[at].staged.is_empty() {
             return false;
         }
         let (now, node) = (self.now, &mut self.nodes[at]);
