@@ -214,7 +214,8 @@ def indirect(node: Node) -> Cases:
         receive = node.mqtt(shape.format(name))
         publish(f"{name}.x.y", "message")
         publish(END, END)
-        cases[f"{path} to mqtt {shape.format('a')!r}"] = receive()[1]
+        # Dead-lettering is asynchronous, so an end marker that nobody waits for could reach the next case.
+        cases[f"{path} to mqtt {shape.format('a')!r}"] = [body for _, body in until_end(receive)]
     return cases
 
 
