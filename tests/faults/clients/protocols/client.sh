@@ -46,7 +46,11 @@ install_client() {
                 -CA .ci/certs/ca_certificate.pem -CAkey .ci/certs/ca_key.pem \
                 -addext basicConstraints=CA:FALSE -addext subjectAltName=DNS:localhost
         done
-        go test -C "$module/pkg/rabbitmqamqp" -c -vet=off -o "$PWD/suite"
+        rm -rf source
+        cp -r --no-preserve=mode "$module" source
+        # The suite's tokens last one second. Rounded down to whole seconds, some expire at once.
+        echo 'func init() { jwt.TimePrecision = time.Millisecond }' >>source/pkg/rabbitmqamqp/oauth2_test.go
+        go test -C source/pkg/rabbitmqamqp -c -vet=off -o "$PWD/suite"
         ;;
     paho_go)
         module=$(go mod download -json github.com/eclipse/paho.mqtt.golang@v1.5.2 | jq --raw-output .Dir)
