@@ -46,6 +46,8 @@ mod links;
 mod mqtt;
 mod net;
 mod operator;
+#[cfg(test)]
+mod outage;
 mod overload;
 mod placement_driver;
 mod policy;
@@ -481,6 +483,9 @@ impl Cluster {
         }
         self.trace.count(id.0, sent as u64);
         self.stats.renewals += node.take_renewals();
+        if node.take_clearing() {
+            self.checker.transient_exchanges_deleted();
+        }
         if let Some(heard) = node.take_cleared() {
             self.see_cleared(at, &heard);
         }

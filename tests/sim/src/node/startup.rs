@@ -29,6 +29,8 @@ pub(super) struct Startup {
     heard: Vec<NodeId>,
     /// The first incarnation was already fenced, so the node has taken a new one.
     took_new: bool,
+    /// The startup has proposed to delete the transient exchanges. Reset by `take_clearing`.
+    clearing: bool,
     /// The startup has deleted the transient exchanges. Reset by `take_cleared`.
     cleared: bool,
     /// The number of transactions that await their outcome.
@@ -136,7 +138,10 @@ impl Node {
                     self.home.incarnation = self.options.take_incarnation();
                     self.beginning.took_new = true;
                 }
-                Next::Commit(transactions) => return self.commit(transactions),
+                Next::Commit(transactions) => {
+                    self.beginning.clearing |= was_outage;
+                    return self.commit(transactions);
+                }
                 Next::Done => {
                     self.beginning.cleared = was_outage;
                     break;
@@ -178,6 +183,12 @@ impl Node {
                 .has_waited(WAIT_FOR_ANY_MILLIS)
                 .then_some(false)
         })
+    }
+
+    /// Whether the startup has proposed to delete the transient exchanges since the last call. The
+    /// deletion can commit although the node crashes before it gets the outcome.
+    pub(crate) fn take_clearing(&mut self) -> bool {
+        std::mem::take(&mut self.beginning.clearing)
     }
 
     /// If the startup has deleted the transient exchanges since the last call, returns the nodes
