@@ -108,6 +108,7 @@ def numbers() -> Cases:
     yield "repeated publisher", client.code(Key.DECLARE_PUBLISHER, b"\0" + text("other", "numbers"))
     yield "repeated producer name", client.code(Key.DECLARE_PUBLISHER, b"\1" + text("name", "numbers"))
     yield "repeated subscription", [client.subscribe("numbers", NEXT) for _ in range(2)]
+    yield "repeated declaration", publisher("numbers").code(Key.DECLARE_PUBLISHER, b"\0" + text("", "numbers"))
     for key in (Key.DELETE_PUBLISHER, Key.UNSUBSCRIBE):
         yield f"repeated {key.name}", [client.code(key, b"\0") for _ in range(2)]
     yield "unknown publisher", client.publish(1, sized(b"a"), Key.PUBLISH_ERROR)
@@ -176,6 +177,27 @@ def groups() -> Cases:
     yield "handover", [answer_update(first, NEXT), answer_update(second, offset(1)), second.read_until("end")]
     second.call(Key.UNSUBSCRIBE, b"\0")
     yield "remaining member", [answer_update(first, offset(1)), first.read_until("end")]
+    yield "repeated member", first.subscribe("super-b", NEXT, group)
+
+
+def ending(client: Client) -> str:
+    try:
+        client.receive(Key.CLOSE)
+    except ConnectionError:
+        return "the socket is closed"
+    return "a Close frame"
+
+
+def endings(broker: Broker) -> Cases:
+    """The Java client reconnects only if it gets no Close frame."""
+    broker.api("PUT", "users/closed", {"password": "guest", "tags": ""})
+    broker.api("PUT", "permissions/%2F/closed", dict.fromkeys(PERMISSIONS, ".*"))
+    client = connect("closed")
+    broker.run("rabbitmqctl", "close_all_user_connections", "closed", "test")
+    yield "connection that an operator closes", ending(client)
+    client = connect()
+    broker.run("rabbitmqctl", "stop")
+    yield "connection of a node that stops", ending(client)
 
 
 def observe(product: Product) -> dict[str, object]:
@@ -183,4 +205,5 @@ def observe(product: Product) -> dict[str, object]:
         for missing in PERMISSIONS:
             broker.api("PUT", f"users/no-{missing}", {"password": "guest", "tags": ""})
             broker.api("PUT", f"permissions/%2F/no-{missing}", {**dict.fromkeys(PERMISSIONS, ".*"), missing: "^$"})
-        return dict([*codes(broker), *numbers(), *deduplication(), *positions(), *groups(), *logins()])
+        cases = [*codes(broker), *numbers(), *deduplication(), *positions(), *groups(), *logins()]
+        return dict([*cases, *endings(broker)])

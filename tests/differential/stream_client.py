@@ -39,6 +39,7 @@ class Key(IntEnum):
     AUTHENTICATE = 19
     TUNE = 20
     OPEN = 21
+    CLOSE = 22
     ROUTE = 24
     PARTITIONS = 25
     CONSUMER_UPDATE = 26

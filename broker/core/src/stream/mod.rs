@@ -69,6 +69,8 @@ pub struct StreamSession {
     awaits_registration: bool,
     scratch: Option<Box<Scratch>>,
     subscriptions: BTreeMap<u8, Box<Subscription>>,
+    /// The id and the stream of a member that a repeated `Subscribe` has ended, until the next one.
+    repeated_member: Option<(u8, QueueId)>,
     /// The subscriptions that may have a chunk to write or a page to request.
     ready: VecDeque<u8>,
     /// The deadline and the subscription of each unanswered consumer update, by correlation id.
@@ -98,6 +100,7 @@ impl StreamSession {
             awaits_registration: false,
             scratch: None,
             subscriptions: BTreeMap::new(),
+            repeated_member: None,
             ready: VecDeque::new(),
             updates: BTreeMap::new(),
             next_update: 0,
@@ -228,7 +231,7 @@ impl Handler for StreamSession {
     }
 
     fn fail(&mut self, error: Exception, _cause: Cause, cx: &mut StepContext<'_, '_>) {
-        self.close(code_of(&error), &error.text, cx);
+        self.disconnect(code_of(&error), &error.text, cx);
     }
 
     fn release(&mut self, cx: &mut StepContext<'_, '_>) {

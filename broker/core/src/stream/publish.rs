@@ -21,6 +21,7 @@ use crate::endpoint::context::StepContext;
 use crate::endpoint::permissions::FoundQueue;
 use crate::endpoint::producer::confirms::{Confirm, ConfirmTracker};
 use crate::endpoint::rejections::Rejection;
+use crate::ids::QueueId;
 use crate::message::MessageParts;
 use crate::message::amqp10::VerbatimBuffers;
 use crate::shard::stream::AppendBuilder;
@@ -40,6 +41,8 @@ pub(super) struct Publisher {
     pub(super) name: Bytes,
     /// When the name's last successful registration was sent.
     pub(super) registered_at: Option<Instant>,
+    /// The client has sent this declaration more than once, so it may have stopped waiting for it.
+    is_repeated: bool,
     pub(super) incarnation: u32,
     /// The results of the commands, each of which has one number.
     results: ConfirmTracker,
@@ -117,6 +120,10 @@ impl Publisher {
         self.in_flight.iter().map(|it| it.messages).sum()
     }
 
+    fn is_unused(&self) -> bool {
+        self.confirmed + self.errored == 0 && self.in_flight.is_empty() && self.deletion.is_none()
+    }
+
     pub(super) fn batch_done(&mut self, run: &ConfirmRun, is_refused: bool) {
         if run.incarnation == self.incarnation {
             self.results.batch_done(run, is_refused);
@@ -168,7 +175,9 @@ impl StreamSession {
         cx: &mut StepContext<'_, '_>,
     ) -> Result<(), Stop> {
         let queue = self.permitted_stream(Access::Write, stream, cx)?;
-        require(name.len() <= NAME_BYTES_MAX && !self.publishers.contains_key(&id))?;
+        require(name.len() <= NAME_BYTES_MAX)?;
+        let is_repeated = self.remove_abandoned(id, queue.id, name);
+        require(!self.publishers.contains_key(&id))?;
         let name = Bytes::copy_from_slice(name.as_bytes());
         let is_taken = self
             .publishers
@@ -180,6 +189,7 @@ impl StreamSession {
             stream: stream.into(),
             name: name.clone(),
             registered_at: None,
+            is_repeated,
             incarnation: self.client.incarnation(),
             results: ConfirmTracker::default(),
             in_flight: VecDeque::new(),
@@ -197,6 +207,19 @@ impl StreamSession {
         }
         self.watch(queue, cx);
         Ok(())
+    }
+
+    /// Removes an unused publisher that a new declaration replaces, and returns whether it had the
+    /// same id. The Java client sends a declaration that times out three times, and then takes a
+    /// new id. It never recovers a producer whose declaration is refused.
+    fn remove_abandoned(&mut self, id: u8, queue: QueueId, name: &str) -> bool {
+        let takes_name = !name.is_empty() && !self.publishers.contains_key(&id);
+        let is_abandoned = |other: &u8, it: &mut Box<Publisher>| {
+            let is_replaced = *other == id || takes_name && it.is_repeated;
+            is_replaced && it.queue.id == queue && it.name == name && it.is_unused()
+        };
+        let removed = self.publishers.extract_if(.., is_abandoned).next();
+        removed.is_some_and(|(other, _)| other == id)
     }
 
     pub(super) fn delete_publisher(

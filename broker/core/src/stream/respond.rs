@@ -140,14 +140,26 @@ impl StreamSession {
         self.end(reason, cx);
     }
 
+    /// Ends the connection for an error that a new connection would meet again. The Java client
+    /// does not reconnect after a `Close` frame, so the node's own errors send none.
     pub(super) fn close(&mut self, code: Code, reason: &str, cx: &mut StepContext<'_, '_>) {
+        if self.client.is_released() || code == Code::INTERNAL_ERROR {
+            return self.disconnect(code, reason, cx);
+        }
+        self.confirm(cx);
+        self.send(&ServerFrame::Close {
+            id: 0,
+            code,
+            reason,
+        });
+        self.end(reason, cx);
+    }
+
+    /// Closes the socket after the confirms that are due, so that the client reconnects.
+    pub(super) fn disconnect(&mut self, code: Code, reason: &str, cx: &mut StepContext<'_, '_>) {
         if !self.client.is_released() {
             self.confirm(cx);
-            self.send(&ServerFrame::Close {
-                id: 0,
-                code,
-                reason,
-            });
+            count_error(&mut self.client, code, 1);
         }
         self.end(reason, cx);
     }

@@ -18,7 +18,7 @@ use crate::client::SubscriptionInfo;
 use crate::definitions::limits::NAME_BYTES_MAX;
 use crate::endpoint::context::StepContext;
 use crate::endpoint::permissions::FoundQueue;
-use crate::ids::Token;
+use crate::ids::{QueueId, Token};
 use crate::shard::stream::{Filter, Membership, Role, StreamAnswer, StreamRequest};
 
 /// The maximum size of a subscription's properties, because every read repeats its filter values.
@@ -67,9 +67,7 @@ impl StreamSession {
         cx: &mut StepContext<'_, '_>,
     ) -> Result<(), Stop> {
         let queue = self.permitted_stream(Access::Read, stream, cx)?;
-        if self.subscriptions.contains_key(&id) {
-            return Err(Stop::Refused(Code::SUBSCRIPTION_EXISTS));
-        }
+        self.claim_subscription_id(id, queue.id, cx)?;
         let table = table_of(properties);
         require(start != OffsetSpec::None && table.len() <= PROPERTIES_BYTES_MAX)?;
         let membership = self.membership(stream, properties, cx)?;
@@ -96,6 +94,28 @@ impl StreamSession {
         };
         self.subscriptions.insert(id, Box::new(subscription));
         Ok(())
+    }
+
+    /// Refuses an id that is in use. The Java client sends a request that times out three times,
+    /// and forgets the id after an error. A repeat therefore also ends a group's member, which
+    /// could otherwise become active and stop its group.
+    fn claim_subscription_id(
+        &mut self,
+        id: u8,
+        queue: QueueId,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<(), Stop> {
+        let code = match self.subscriptions.get(&id) {
+            Some(it) if it.membership.is_some() && it.queue.id == queue => {
+                self.remove_subscription(id, Code::STREAM_UNAVAILABLE, cx);
+                self.repeated_member = Some((id, queue));
+                Code::STREAM_UNAVAILABLE
+            }
+            Some(_) => Code::SUBSCRIPTION_EXISTS,
+            None if self.repeated_member.take() == Some((id, queue)) => Code::STREAM_UNAVAILABLE,
+            None => return Ok(()),
+        };
+        Err(Stop::Refused(code))
     }
 
     fn membership(

@@ -133,7 +133,7 @@ run_client() {
         done
         exit "$status"
         ;;
-    stream_java) exec java -cp 'libraries/*:.' Streams "$@" ;;
+    stream_java) exec java -Dorg.slf4j.simpleLogger.defaultLogLevel=warn -cp 'libraries/*:.' Streams "$@" ;;
     stream_python) exec venv/bin/python "$sources/streams.py" "$@" ;;
     paho_python | stomp_python) PYTHONPATH=source:source/src exec python3 "$sources/suites.py" "$client" ;;
     browser) CHROMIUM=$(command -v "${CHROMIUM:-chromium}") exec node browser.js "$@" ;;

@@ -83,6 +83,12 @@
           <artifactId>stream-client</artifactId>
           <version>1.4.0</version>
         </dependency>
+        <!-- The client only logs that it has abandoned a producer or a consumer. -->
+        <dependency>
+          <groupId>org.slf4j</groupId>
+          <artifactId>slf4j-simple</artifactId>
+          <version>1.7.36</version>
+        </dependency>
       </dependencies>
     </profile>
   </profiles>

@@ -1,6 +1,7 @@
 //! Logins, permissions and bad input.
 
-use super::{Code, Frame, Node, create, declare, encode, has_code, publish, subscribe};
+use super::{Code, Frame, NOTHING, Node, create, declare, encode, has_code, publish, subscribe};
+use crate::endpoint::event::Event;
 
 #[test]
 fn failed_login_or_open_ends_the_connection_with_its_code() {
@@ -18,6 +19,16 @@ fn failed_login_or_open_ends_the_connection_with_its_code() {
         node.expect(client, &Frame::Open { id: 1, vhost }, Code::VHOST_REFUSED);
         assert!(node.world.session(client).is_finished());
     }
+}
+
+/// The Java client would not reconnect after a `Close` frame.
+#[test]
+fn shutdown_closes_the_socket_without_a_frame() {
+    let (mut node, client) = Node::start();
+    let text = "shutdown".into();
+    node.world.event(client, Event::Close { text });
+    assert_eq!(node.received(client), NOTHING);
+    assert!(node.world.session(client).is_finished());
 }
 
 #[test]

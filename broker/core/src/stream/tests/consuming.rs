@@ -131,6 +131,21 @@ fn next_member_takes_over_from_a_lost_or_silent_one() {
 }
 
 #[test]
+fn repeated_subscription_to_a_group_leaves_no_member() {
+    for is_answered in [false, true] {
+        let (mut node, client) = Node::start();
+        let join = subscribe("s", 5, &GROUP);
+        node.world.hold = !is_answered;
+        assert_eq!(node.ask(client, &join).is_empty(), !is_answered);
+        node.expect(client, &join, Code::STREAM_UNAVAILABLE);
+        node.expect(client, &join, Code::STREAM_UNAVAILABLE);
+        node.world.release();
+        assert_eq!(node.received(client), NOTHING);
+        assert_eq!(node.expect(client, &join, Code::OK), ["active true"]);
+    }
+}
+
+#[test]
 fn partition_moves_after_its_consumer_responds_or_at_the_deadline() {
     for responds in [true, false] {
         let (mut node, first) = Node::start();

@@ -2,7 +2,9 @@
 
 use warren_protocol::stream::{Compression, SubBatch};
 
-use super::{Code, Entry, Frame, NOTHING, Node, credit, declare, encode, publish, subscribe};
+use super::{
+    Code, Entry, Frame, NOTHING, Node, credit, declare, encode, has_code, publish, subscribe,
+};
 use crate::amqp091::tests::quotas::Periods;
 use crate::definitions::{PermissionKey, PermissionRow, Quota};
 use crate::endpoint::event::Event;
@@ -168,6 +170,39 @@ fn publish_waits_for_the_registration_of_its_name() {
     assert!(node.world.unread(client) > 0);
     node.world.release();
     assert_eq!(node.received(client)[1..], ["confirm [1]"]);
+}
+
+#[test]
+fn repeated_declaration_replaces_a_publisher_until_it_has_published() {
+    for name in ["p", ""] {
+        let (mut node, client) = Node::start();
+        node.expect(client, &declare(name), Code::OK);
+        node.expect(client, &declare("other"), Code::PRECONDITION_FAILED);
+        node.expect(client, &declare(name), Code::OK);
+        assert_eq!(node.ask(client, &publish(&[(1, "a")])), ["confirm [1]"]);
+        node.expect(client, &declare(name), Code::PRECONDITION_FAILED);
+    }
+}
+
+#[test]
+fn new_id_takes_over_a_name_only_from_a_repeated_declaration() {
+    let (mut node, client) = Node::start();
+    let with_new_id = Frame::DeclarePublisher {
+        id: 2,
+        publisher: 1,
+        name: "p",
+        stream: "s",
+    };
+    node.world.hold = true;
+    assert_eq!(node.ask(client, &declare("p")), NOTHING);
+    node.expect(client, &with_new_id, Code::PRECONDITION_FAILED);
+    assert_eq!(node.ask(client, &declare("p")), NOTHING);
+    assert_eq!(node.ask(client, &with_new_id), NOTHING);
+    node.world.release();
+    let responses = node.received(client);
+    assert!(has_code(&responses, Code::STREAM_UNAVAILABLE));
+    assert!(has_code(&responses[2..], Code::OK), "{responses:?}");
+    node.expect(client, &publish(&[(1, "a")]), Code::NO_PUBLISHER);
 }
 
 #[test]
