@@ -12,6 +12,7 @@ import java.util.Set;
 import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.Executors;
 import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.TimeUnit;
 import java.util.stream.Stream;
@@ -32,10 +33,17 @@ public final class Streams {
   public static void main(String[] arguments) throws Exception {
     // With the host `localhost`, the client would ignore the advertised address.
     var builder = Environment.builder().host("127.0.0.1").port(Integer.parseInt(arguments[0]));
+    // The default has one thread per core. If recovering members take all of them, a member that
+    // has become active cannot query its offset, and blocks the responses to the other members.
+    builder.scheduledExecutorService(Executors.newScheduledThreadPool(32));
     try (Environment opened = builder.build()) {
       environment = opened;
       compress();
       failOver();
+    } catch (Exception error) {
+      error.printStackTrace();
+      // The scheduler's threads would keep the process running.
+      System.exit(1);
     }
     System.out.println("{\"errors\": []}");
     System.exit(0);
