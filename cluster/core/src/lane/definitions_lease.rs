@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 use super::{DEFINITIONS, Lane};
 use crate::broken;
 use crate::consensus::Members;
-use crate::ids::{Instant, NodeId, ShardId};
+use crate::ids::{Index, Instant, NodeId, ShardId};
 use crate::machine::Machine;
 use crate::peer_message::{Mail, PeerMessage};
 use crate::replica::Replica;
@@ -72,6 +72,8 @@ pub(super) struct DefinitionsLease {
     samples: [(Instant, Version); 2],
     /// The members of shard 0 at the last update.
     members: Vec<NodeId>,
+    /// The index of the last membership change or snapshot, and when this node noticed it.
+    members_changed: Option<(Index, Instant)>,
     /// Removed members that may still be fresh, and the times of their removal.
     left: Vec<(NodeId, Instant)>,
     /// The time of the first step. Only the leader knows the nodes that left before it.
@@ -142,17 +144,22 @@ impl DefinitionsLease {
         self.others.keys().copied().chain(left)
     }
 
-    /// Whether only the members and [`Self::others`] can lack this version. A node that has just
-    /// started, or was cut off, needs the leader's report to learn of members that it never saw.
+    /// Whether only the members and [`Self::others`] can lack this version. A node needs the
+    /// leader's report to learn of members that it never saw. That is possible after a start, after
+    /// a partition, and after a step that has both added and removed a member.
     pub(super) fn knows_all(&self, version: Version, now: Instant) -> bool {
-        let lasts = |started_at: Instant| now < started_at.plus_millis(LEFT_MILLIS);
-        let has_followed = self.has_recent_report(now) && !self.started_at.is_none_or(lasts);
+        let is_old = |(_, at): (Index, Instant)| at.plus_millis(LEFT_MILLIS) <= now;
+        let has_followed = self.has_recent_report(now) && self.members_changed.is_some_and(is_old);
         self.alone || self.reported.0 >= version || has_followed
     }
 
-    /// Notes the members that were removed since the last call.
-    pub(super) fn update_members(&mut self, members: &Members, now: Instant) {
+    /// Notes the members that were removed since the last call. `index` is that of the last
+    /// membership change.
+    pub(super) fn update_members(&mut self, members: &Members, index: Index, now: Instant) {
         self.started_at.get_or_insert(now);
+        if self.members_changed.is_none_or(|(known, _)| known != index) {
+            self.members_changed = Some((index, now));
+        }
         let lasts = |(_, since): &(NodeId, Instant)| now < since.plus_millis(LEFT_MILLIS);
         self.left.retain(lasts);
         if !members.nodes().eq(self.members.iter().copied()) {
@@ -429,7 +436,7 @@ impl DefinitionsLease {
         self.caught_up(version);
         self.sample(version, now);
         let members = replica.consensus().members();
-        self.update_members(members, now);
+        self.update_members(members, replica.consensus().members_at(), now);
         self.alone = replica.serving_term().is_some() && replica.consensus().is_alone();
         if self.alone {
             // A single node has no other lease holders, except the recently removed members in
@@ -491,11 +498,11 @@ mod tests {
     }
 
     #[test]
-    fn restarted_or_isolated_node_needs_the_leader_to_learn_of_removed_members() {
+    fn node_needs_the_leader_to_learn_of_members_that_it_never_saw() {
         let at = |millis: u64| Instant(5_000_000).plus_millis(millis);
         let (reported, next) = (Version(7), Version(8));
         let mut lease = DefinitionsLease::default();
-        lease.update_members(&Members::default(), at(0));
+        lease.update_members(&Members::default(), Index(1), at(0));
         assert!(!lease.knows_all(reported, at(1)));
         lease.receive_grant((at(1).0, reported), &[], reported, at(2));
         assert!(
@@ -510,6 +517,11 @@ mod tests {
             lease.knows_all(next, at(LEFT_MILLIS)),
             "it would have seen it"
         );
+        lease.update_members(&Members::default(), Index(3), at(LEFT_MILLIS));
+        assert!(
+            !lease.knows_all(next, at(LEFT_MILLIS)),
+            "a member came and went in one step"
+        );
     }
 
     #[test]
@@ -517,7 +529,7 @@ mod tests {
         let at = |millis: u64| Instant(5_000_000).plus_millis(millis);
         let (version, no_members) = (Version(7), std::iter::empty::<NodeId>);
         let mut lease = DefinitionsLease::default();
-        lease.update_members(&Members::default(), at(0));
+        lease.update_members(&Members::default(), Index(1), at(0));
         lease.update_fresh_nodes(version, no_members(), at(100));
         assert!(lease.others().any(|node| lease.may_lack(node, version)));
         lease.update_fresh_nodes(version, no_members(), at(LEASE_EXPIRY_WAIT_MILLIS));

@@ -491,8 +491,10 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             return;
         }
         // This step may also have removed a member, which keeps its lease for a while.
-        let members = self.rows[DEFINITIONS].consensus().members();
-        self.definitions_lease.update_members(members, now.mono);
+        let consensus = self.rows[DEFINITIONS].consensus();
+        let members = consensus.members();
+        self.definitions_lease
+            .update_members(members, consensus.members_at(), now.mono);
         let routers = Routers {
             me: self.options.node,
             members,
