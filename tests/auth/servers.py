@@ -1,6 +1,7 @@
 """Starts brokers and providers on loopback ports."""
 
 import os
+import random
 import shutil
 import signal
 import socket
@@ -9,7 +10,7 @@ import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -18,11 +19,15 @@ from urllib.parse import parse_qsl
 WARREN = os.environ["WARREN_BIN"]
 HOST = "127.0.0.1"
 Form = dict[str, str]
+# The kernel could assign one of its own ports twice, or to a connection, before a server binds it.
+PORTS = iter(range(random.randrange(10_000, 14_000), 15_000))
 
 
 def free_port() -> int:
-    with socket.create_server((HOST, 0)) as listener:
-        return int(listener.getsockname()[1])
+    for port in PORTS:
+        with suppress(OSError), socket.create_server((HOST, port)):
+            return port
+    raise RuntimeError("the tests have used all their ports")
 
 
 def eventually(condition: Callable[[], object], seconds: float = 120) -> None:
