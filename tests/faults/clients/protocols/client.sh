@@ -119,8 +119,10 @@ run_client() {
         ;;
     paho_go)
         # The skipped tests check the client's retries with addresses that are not the broker's.
+        # The two `cleanUpMids` tests fail if the broker completes a publish before their next step.
         TEST_FVT_ADDR=127.0.0.1 ./suite -test.v -test.timeout 10m -test.run "^($(cat selection))\$" \
-            -test.skip '^Test_(MultipleURLs|ConnectRetry|ConnectRetryPublish|ResumeSubs)$' | tee output
+            -test.skip '^Test_(MultipleURLs|ConnectRetry|ConnectRetryPublish|ResumeSubs|cleanUpMids(_2)?)$' |
+            tee output
         # Go also reports success if no test has matched.
         grep --quiet '^--- PASS' output
         ;;
