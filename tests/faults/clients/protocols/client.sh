@@ -118,8 +118,8 @@ run_client() {
             -ginkgo.skip 'Environment strategy|one correct uri|wrong (Port|Host|uris)|TLS connection should fail'
         ;;
     paho_go)
-        # The skipped tests check the client's retries with addresses that are not the broker's.
-        # The two `cleanUpMids` tests fail if the broker completes a publish before their next step.
+        # The two skipped `cleanUpMids` tests fail if the broker completes a publish before their
+        # next step. The other skipped tests retry with addresses that are not the broker's.
         TEST_FVT_ADDR=127.0.0.1 ./suite -test.v -test.timeout 10m -test.run "^($(cat selection))\$" \
             -test.skip '^Test_(MultipleURLs|ConnectRetry|ConnectRetryPublish|ResumeSubs|cleanUpMids(_2)?)$' |
             tee output
