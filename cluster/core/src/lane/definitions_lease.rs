@@ -35,6 +35,9 @@ const PATIENT_MILLIS: u64 = 4 * HEARTBEAT_MILLIS;
 const URGENT: u64 = 1 << 63;
 /// To get a lease or a leadership, a node must have the definitions that existed this long ago.
 const BEHIND_MILLIS: u64 = 1_000;
+/// The maximum number of grants that wait for this node to apply their version. It covers the
+/// periodic requests of one lease.
+const EARLY_GRANTS_MAX: usize = 1 + (STALENESS_MILLIS_MAX / REQUEST_MILLIS) as usize;
 /// How long a removed member may still be fresh. The leader may learn of a removal later than other
 /// nodes.
 const LEFT_MILLIS: u64 = 2 * LEASE_EXPIRY_WAIT_MILLIS;
@@ -53,9 +56,8 @@ pub(super) struct DefinitionsLease {
     alone: bool,
     /// The recipient and the time of the last periodic request.
     last_request: Option<(NodeId, Instant)>,
-    /// The oldest granted request whose version this node has yet to apply: its time and that
-    /// version.
-    behind: Option<(Instant, Version)>,
+    /// The grants whose version this node has yet to apply: the request's time and that version.
+    early_grants: Vec<(Instant, Version)>,
     /// The other nodes that may be fresh according to the leader, with their applied versions.
     others: BTreeMap<NodeId, Version>,
     /// The leader's version when it reported `others`, and the time of that request.
@@ -172,7 +174,8 @@ impl DefinitionsLease {
     /// Ends the lease, because this node may have been paused until now.
     pub(super) fn invalidate(&mut self, now: Instant) {
         (self.until, self.since) = (Instant(0), now.next());
-        (self.last_request, self.behind) = (None, None);
+        self.last_request = None;
+        self.early_grants.clear();
         // The pause has also made the leader's last report of fresh nodes outdated.
         self.reported.1 = Instant(0);
     }
@@ -214,13 +217,16 @@ impl DefinitionsLease {
         if applied >= version {
             self.extend(requested);
         } else {
-            self.behind.get_or_insert((requested, version));
+            // The oldest grants stay, because a node that always lags would never reach the newest.
+            self.early_grants.truncate(EARLY_GRANTS_MAX - 1);
+            self.early_grants.push((requested, version));
         }
     }
 
     /// Extends the lease if it was waiting for this node to apply `version`.
     fn caught_up(&mut self, version: Version) {
-        if let Some((requested, _)) = self.behind.take_if(|(_, behind)| *behind <= version) {
+        let reached = self.early_grants.extract_if(.., |it| it.1 <= version);
+        if let Some((requested, _)) = reached.max() {
             self.extend(requested);
         }
     }
@@ -317,13 +323,6 @@ impl DefinitionsLease {
         self.others.clear();
         self.catch_ups.clear();
         self.reported.0 = Version(0);
-    }
-
-    /// Clears the state that only a leader has.
-    fn step_down(&mut self) {
-        self.requests.clear();
-        self.granted.clear();
-        self.leads_since = None;
     }
 }
 
@@ -445,16 +444,18 @@ impl DefinitionsLease {
             return;
         }
         if replica.serving_term().is_none() {
-            self.redirect(replica, mail);
-            self.step_down();
+            self.leads_since = None;
+            // Nodes send a request as soon as they learn of an election, which is before the new
+            // leader can respond. It keeps these requests, because their leases are running out.
+            if replica.consensus().leader_term().is_none() {
+                self.redirect(replica, mail);
+                self.requests.clear();
+                self.granted.clear();
+            }
             return;
         }
-        let lease = replica.consensus().lease_until();
-        if lease <= now {
-            self.requests.clear();
-            return;
-        }
-        if replica.applied().0 >= replica.consensus().hard().commit {
+        let consensus = replica.consensus();
+        if now < consensus.lease_until() && replica.applied().0 >= consensus.hard().commit {
             // The definitions lease is not capped at the leader's Raft lease, because a leadership
             // transfer ends that one early.
             self.extend(now);
@@ -495,6 +496,22 @@ mod tests {
         let next = requested.next();
         lease.receive_grant((next.0, Version(7)), &[], Version(7), next);
         assert_eq!(lease.until, next.plus_millis(STALENESS_MILLIS_MAX));
+    }
+
+    #[test]
+    fn node_that_catches_up_gets_the_newest_lease_that_its_version_allows() {
+        let at = |number: u64| Instant(5_000_000).plus_millis(number * REQUEST_MILLIS);
+        let mut lease = DefinitionsLease::default();
+        for number in 0..100 {
+            let grant = (at(number).0, Version(10 + number / 3));
+            lease.receive_grant(grant, &[], Version(9), at(number));
+        }
+        assert_eq!(lease.early_grants.len(), EARLY_GRANTS_MAX);
+        assert_eq!(lease.until, Instant(0));
+        for (version, number) in [(10, 2), (11, 5), (43, 99)] {
+            lease.caught_up(Version(version));
+            assert_eq!(lease.until, at(number).plus_millis(STALENESS_MILLIS_MAX));
+        }
     }
 
     #[test]

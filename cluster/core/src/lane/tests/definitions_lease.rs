@@ -191,6 +191,24 @@ fn new_leader_waits_until_its_predecessors_leases_have_expired() {
     assert_eq!(net.committed(one), [1]);
 }
 
+#[test]
+fn new_leader_responds_to_a_request_from_before_its_first_commit() {
+    let (mut net, [leader, one, other]) = cluster();
+    net.stalled = Some(one);
+    let to = founding(ShardId::DEFINITIONS, net.id(one));
+    net.transfer(ShardId::DEFINITIONS, leader, to);
+    net.crash(leader);
+    // The remaining voter can vote, but does not get the new leader's first entry.
+    (net.stalled, net.held_up) = (None, Some(other));
+    net.pass(400);
+    let replica = &net.lane(one).rows[0];
+    assert!(replica.consensus().leader_term().is_some() && replica.serving_term().is_none());
+    assert!(fresh(&net, other) <= 600);
+    // No time passes, so no further request is due.
+    net.release_held();
+    assert!(fresh(&net, other) > 800, "{}", fresh(&net, other));
+}
+
 /// The leader of a queue shard cannot hear the leader of shard 0, and gets batches that need newer
 /// definitions.
 #[test]
