@@ -144,8 +144,9 @@ impl Cluster {
         let again_at = self.net.lost_at + 1_000 * self.run_options.lane.resend_after_millis;
         // Three conditions delay confirms legitimately for as long as publishers make progress: a
         // queue that throttles its publishers, a backlog of publishes after a disk alarm, and
-        // broadcasts with one commit per queue.
-        let has_tiny_chunks = self.run_options.session.endpoint.broadcast_chunk_queues == 1;
+        // broadcasts in several chunks, which are committed one after another.
+        let chunk_queues = self.run_options.session.endpoint.broadcast_chunk_queues;
+        let has_tiny_chunks = self.run_options.queues.len() > chunk_queues;
         let (slows, confirmed) = (self.checker.may_slow(CHANGING), self.checker.confirmed);
         self.calm_since
             .take_if(|it| (slows || self.has_small_disks || has_tiny_chunks) && it.1 < confirmed);
