@@ -377,7 +377,17 @@ impl Group {
             ));
         }
         self.check_history(&message)?;
-        let stepped = self.node.step(message).map_err(refused);
+        // The voter whose election has failed may lack entries. This replica, which may be the only
+        // one that can win, should then not wait for another timeout.
+        let repeats_campaign = message.get_msg_type() == MessageType::MsgRequestPreVoteResponse
+            && message.reject
+            && message.term > self.node.raft.term
+            && self.node.raft.state == StateRole::PreCandidate
+            && self.fitness == Fitness::Fit;
+        let mut stepped = self.node.step(message).map_err(refused);
+        if repeats_campaign && stepped.is_ok() {
+            stepped = self.campaign();
+        }
         self.set_election_timeout();
         let raft = &self.node.raft;
         if beat && raft.term == term.0 {
