@@ -3,7 +3,7 @@
 //!
 //! Invariants:
 //! - While its wall clock is skewed (rule 12), a lane leads no shard that another node could lead.
-//!   The same applies to queue shards if the lane has refused batches because it lacks their
+//!   The same applies to queue shards if batches have timed out because the lane lacks their
 //!   definitions.
 //! - A lane whose oldest write has been pending for `STALLED_MICROS` accepts no leadership, and
 //!   transfers its shards to voters with faster disks.

@@ -21,6 +21,9 @@ use crate::rows::Version;
 
 /// How long a batch may wait, which is enough for definitions to arrive through a relay.
 const WAIT_MILLIS_MAX: u64 = 2_000;
+/// The further wait in which a leader that lacks definitions gives up its shard. The sender then
+/// repeats the batch for the next leader, so that no publish is refused.
+const HANDOVER_MILLIS: u64 = 2_000;
 const BYTES_MAX: usize = 64 << 20;
 
 #[derive(Debug, Default)]
@@ -107,6 +110,12 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let ours = self.store.definitions_version;
         let first = self.stalled.batches.get(&shard).and_then(VecDeque::front);
         let fits = first.is_some_and(|it| !self.lacks_space_for(shard, &it.entry));
+        if let Some(batch) = first.filter(|it| it.known > ours && it.until <= now.mono) {
+            self.definitions_lag.note_missing(batch.known, now.mono);
+            if !shard.is_unlogged() && now.mono < batch.until.plus_millis(HANDOVER_MILLIS) {
+                return false;
+            }
+        }
         let due = |known| known <= ours && fits;
         let Some((batch, is_due)) = self.stalled.pop(shard, now.mono, due) else {
             return false;
@@ -114,9 +123,6 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let Batch {
             from, known, entry, ..
         } = batch;
-        if known > ours {
-            self.definitions_lag.note_missing(known, now.mono);
-        }
         // A batch that has timed out is refused, so that its sender stops waiting. For unlogged
         // queues, that would disconnect this node's subscribers whenever shard 0 is slow.
         let payload = entry.get(HEADER_BYTES..).unwrap_or_default();

@@ -237,7 +237,7 @@ fn queue_shard_stores_batches_while_its_link_to_shard_0_is_broken() {
 }
 
 /// Without a relay, the leader of a queue shard cannot get the definitions. It transfers its
-/// leadership, and does not get it back.
+/// leadership before it refuses a batch, and does not get it back.
 #[test]
 fn node_that_lacks_definitions_loses_its_leadership() {
     let (mut net, [leader, one, other]) = cluster();
@@ -256,7 +256,7 @@ fn node_that_lacks_definitions_loses_its_leadership() {
     put(&mut net, other, 1);
     net.propose_to(shard, other, 1, &[1]);
     net.pass(3_500);
-    assert_eq!(net.done(other), [(1, Outcome::Refused)]);
+    assert_eq!(net.done(other), [(1, Outcome::Stored)]);
     let leads = |net: &Net| net.lane(other).status(shard).and_then(|it| it.leader);
     assert_ne!(leads(&net).map(|it| it.1), Some(net.id(one)));
     for at in 0..3 {

@@ -188,3 +188,30 @@ fn host_that_lacks_definitions_refuses_only_the_batches_for_unknown_queues() {
         [Outcome::Stored, Outcome::Refused]
     );
 }
+
+#[test]
+fn leader_that_lacks_definitions_is_unfit_before_it_refuses_a_batch() {
+    let mut leader = Leader::new();
+    let (shard, term) = (SHARD, Term(1));
+    leader.inputs.push_back(Input::Reconciled { shard, term });
+    leader.pass(100);
+    leader.receive(opening(SENDER, Incarnation(1), Time(0)));
+    let origin = leader.opened_origin().expect("the leader has answered");
+    leader.receive_for(SHARD, Version(99), first_batch(origin));
+    let has_refused = |leader: &Leader| {
+        leader.sent().any(
+            |it| matches!(it, PeerMessage::Outcome { outcome, .. } if outcome == Outcome::Refused),
+        )
+    };
+    leader.pass(3_000);
+    assert!(
+        leader
+            .lane
+            .definitions_lag
+            .lasts(Version(0), leader.now.mono)
+    );
+    assert!(!has_refused(&leader));
+    // No other voter can take over here, and the wait stays bounded.
+    leader.pass(1_500);
+    assert!(has_refused(&leader));
+}
