@@ -377,8 +377,8 @@ impl Group {
             ));
         }
         self.check_history(&message)?;
-        // The voter whose election has failed may lack entries. This replica, which may be the only
-        // one that can win, should then not wait for another timeout.
+        // A pre-vote that is rejected with a newer term is repeated at once in that term. This
+        // replica may be the only voter with the whole log, so waiting would prolong the outage.
         let repeats_campaign = message.get_msg_type() == MessageType::MsgRequestPreVoteResponse
             && message.reject
             && message.term > self.node.raft.term

@@ -21,9 +21,9 @@ use crate::rows::Version;
 
 /// How long a batch may wait, which is enough for definitions to arrive through a relay.
 const WAIT_MILLIS_MAX: u64 = 2_000;
-/// The further wait in which a leader that lacks definitions gives up its shard. The sender then
-/// repeats the batch for the next leader, so that no publish is refused.
-const HANDOVER_MILLIS: u64 = 2_000;
+/// The further wait in which a leader that lacks definitions transfers its leadership. The sender
+/// then resends the batch to the next leader. If this node still leads, it refuses the batch.
+const TRANSFER_MILLIS: u64 = 2_000;
 const BYTES_MAX: usize = 64 << 20;
 
 #[derive(Debug, Default)]
@@ -112,7 +112,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let fits = first.is_some_and(|it| !self.lacks_space_for(shard, &it.entry));
         if let Some(batch) = first.filter(|it| it.known > ours && it.until <= now.mono) {
             self.definitions_lag.note_missing(batch.known, now.mono);
-            if !shard.is_unlogged() && now.mono < batch.until.plus_millis(HANDOVER_MILLIS) {
+            if !shard.is_unlogged() && now.mono < batch.until.plus_millis(TRANSFER_MILLIS) {
                 return false;
             }
         }
