@@ -1,8 +1,10 @@
 //! The lane's tick, which drives Raft's election timeouts and all other periodic checks.
 //!
 //! Invariants:
-//! - At most one tick is counted per `TICK_MILLIS_MIN`, because leader leases rely on that
-//!   (rule 8).
+//! - The times at which ticks fall due are at least `TICK_MILLIS_MIN` apart, and a step counts the
+//!   due ticks before it handles any message. Leader leases rely on both (rule 8).
+//! - A late tick does not delay the following ones, so a busy lane's timeouts keep their length.
+//!   Only a lane that has not run for a whole idle heartbeat interval loses ticks.
 //! - A lane without peers does not tick.
 
 use super::Lane;
@@ -50,11 +52,16 @@ impl Ticker {
         Some((1 + skipped).min(IDLE_HEARTBEAT_MILLIS / TICK_MILLIS))
     }
 
-    /// Ends a tick. The next one is aligned with the wall clock, so that all nodes tick together.
+    /// Ends the ticks that are due. The next one is aligned with the wall clock, so that all nodes
+    /// tick together.
     fn schedule(&mut self, now: Now, is_needed: bool, can_wait: bool) {
+        let first_due_at = self.next().unwrap_or(now.mono);
+        let counted = self.due(now.mono).unwrap_or(0);
+        let earliest = first_due_at.plus_millis(counted * TICK_MILLIS_MIN);
+        let min_millis = earliest.micros_since(now.mono).div_ceil(1000);
         self.can_wait = can_wait;
         self.next = match is_needed {
-            true => NextTick::At(now.next_aligned(TICK_MILLIS, TICK_MILLIS_MIN)),
+            true => NextTick::At(now.next_aligned(TICK_MILLIS, min_millis)),
             false => NextTick::Stopped,
         };
     }
@@ -240,7 +247,74 @@ impl<M: Machine, T: Copy> Lane<M, T> {
 
 #[cfg(test)]
 mod tests {
+    use proptest::collection::vec;
+    use proptest::option;
+    use proptest::prelude::*;
+
     use super::*;
+    use crate::ids::Time;
+    use crate::timing::ELECTION_TICKS;
+
+    /// Runs one step, and returns the ticks that it counts.
+    fn step(ticker: &mut Ticker, micros: u64, wall_offset_millis: u64) -> u64 {
+        let now = Now {
+            mono: Instant(micros),
+            wall: Time(micros / 1000 + wall_offset_millis),
+        };
+        let ticks = ticker.due(now.mono);
+        if ticks.is_some() {
+            ticker.schedule(now, true, false);
+        }
+        ticks.unwrap_or(0)
+    }
+
+    #[test]
+    fn late_steps_do_not_slow_the_ticks() {
+        const RUN_MILLIS: u64 = 400 * TICK_MILLIS;
+        for step_millis in 1..=IDLE_HEARTBEAT_MILLIS {
+            let mut ticker = Ticker::default();
+            let mut ticks = 0;
+            for millis in (0..RUN_MILLIS / step_millis).map(|it| it * step_millis) {
+                ticks += step(&mut ticker, 1000 * millis, 0);
+                let expected = 1 + millis / TICK_MILLIS;
+                assert!(
+                    (expected..=expected + 1).contains(&ticks),
+                    "{ticks} ticks after {millis} ms, with a step every {step_millis} ms"
+                );
+            }
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn election_timeout_outlasts_the_lease_despite_late_steps_and_clock_jumps(
+            gaps in vec(
+                (
+                    prop_oneof![8 => 0..20_000_u64, 4 => 0..150_000_u64, 1 => 0..600_000_u64],
+                    option::weighted(0.2, 0..TICK_MILLIS),
+                ),
+                200,
+            )
+        ) {
+            let mut ticker = Ticker::default();
+            let (mut micros, mut wall_offset, mut ticks) = (0, 0, 0);
+            let steps = Vec::from_iter(gaps.into_iter().map(|(gap_micros, jump)| {
+                micros += gap_micros;
+                wall_offset = jump.unwrap_or(wall_offset);
+                ticks += step(&mut ticker, micros, wall_offset);
+                (micros, ticks)
+            }));
+            // A heartbeat can restart the election timer in any step.
+            let timeout_ticks = u64::from(ELECTION_TICKS);
+            for (heard_at, ticks) in &steps {
+                let timeout = steps.partition_point(|it| it.1 < ticks + timeout_ticks);
+                if let Some((timed_out_at, _)) = steps.get(timeout) {
+                    let micros_min = (timeout_ticks - 1) * TICK_MILLIS_MIN * 1000;
+                    prop_assert!(timed_out_at - heard_at >= micros_min);
+                }
+            }
+        }
+    }
 
     #[test]
     fn ticks_that_waited_for_a_heartbeat_are_counted_up_to_a_limit() {
