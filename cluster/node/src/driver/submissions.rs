@@ -8,7 +8,12 @@
 //! receipt. A lane that has no inputs left covers all receipts.
 
 use std::collections::VecDeque;
+use std::sync::MutexGuard;
 use std::task::{Poll, Waker};
+
+use warren_cluster_core::ids::Now;
+
+use crate::util::clock::Clock;
 
 /// The queue shrinks to this capacity after a burst.
 const INPUTS_KEPT: usize = 1024;
@@ -64,7 +69,7 @@ impl<I> Submissions<I> {
     }
 
     /// Moves all inputs to the lane's own queues. Returns the number collected since the start.
-    pub(crate) fn collect(&mut self, into: &mut impl Extend<I>) -> u64 {
+    fn collect(&mut self, into: &mut impl Extend<I>) -> u64 {
         self.collected += self.inputs.len() as u64;
         into.extend(self.inputs.drain(..));
         self.inputs.shrink_to(INPUTS_KEPT);
@@ -91,8 +96,26 @@ impl<I> Submissions<I> {
     }
 }
 
+/// Collects the inputs of a step. Returns the number collected since the start, and the step's time.
+///
+/// The clock is read last, because the thread can be delayed at any point. If a heartbeat or a lease
+/// request were newer than its step's time, this node could act before the sender's lease expires.
+pub(crate) fn begin_step<I>(
+    mut submissions: MutexGuard<'_, Submissions<I>>,
+    into: &mut impl Extend<I>,
+    clock: Clock,
+) -> (u64, Now) {
+    let collected = submissions.collect(into);
+    drop(submissions);
+    (collected, clock.now())
+}
+
 #[cfg(test)]
 mod tests {
+    use std::sync::Mutex;
+
+    use warren_cluster_core::ids::Instant;
+
     use super::*;
 
     fn is_handled(submissions: &mut Submissions<u8>, receipt: &mut Receipt) -> bool {
@@ -139,5 +162,29 @@ mod tests {
         submissions.report_handled(2);
         submissions.report_handled(1);
         assert!(is_handled(&mut submissions, &mut receipt));
+    }
+
+    #[test]
+    fn time_of_a_step_includes_a_delay_while_its_inputs_are_collected() {
+        struct SlowInbox {
+            clock: Clock,
+            filled_at: Instant,
+        }
+        impl Extend<()> for SlowInbox {
+            fn extend<T: IntoIterator<Item = ()>>(&mut self, _: T) {
+                self.filled_at = self.clock.mono().next();
+                while self.clock.mono() < self.filled_at {
+                    std::hint::spin_loop();
+                }
+            }
+        }
+        let clock = Clock::start();
+        let mut inbox = SlowInbox {
+            clock,
+            filled_at: Instant(u64::MAX),
+        };
+        let submissions = Mutex::new(Submissions::new());
+        let (_, now) = begin_step(submissions.lock().expect("unused"), &mut inbox, clock);
+        assert!(now.mono >= inbox.filled_at);
     }
 }

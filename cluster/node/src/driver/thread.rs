@@ -30,7 +30,7 @@ use crate::driver::peers::Peers;
 use crate::driver::sink::Sink;
 use crate::driver::status::Status;
 use crate::driver::step_times::StepTimes;
-use crate::driver::submissions::Submissions;
+use crate::driver::submissions::{Submissions, begin_step};
 use crate::local::Local;
 use crate::util::clock::{Clock, SuspendDetector, wall_ahead};
 use crate::util::fatal::fail;
@@ -98,6 +98,24 @@ struct Driver<M: Machine, T> {
     led: bool,
     /// The last step has left work, so another one must follow even without new inputs.
     has_more: bool,
+}
+
+impl<M: Machine, T: Copy> Driver<M, T> {
+    /// Gives the lane the disk's write times and free space.
+    fn poll_disk(&mut self, now: Instant) {
+        if let Some(disk) = &self.disk {
+            self.lane.set_write_times(disk.gauges.write_times(now));
+        }
+        if let Some(space) = &self.space {
+            if let Some(bytes) = space.take() {
+                self.inputs.push_back(Input::FreeDisk { bytes });
+            }
+            if now >= self.free_disk_at {
+                self.free_disk_at = now.plus_millis(FREE_DISK_EVERY_MILLIS);
+                space.request();
+            }
+        }
+    }
 }
 
 /// The result of a step, and the work that remains for after the lock is released.
@@ -389,14 +407,14 @@ where
     // crate that submits an input would otherwise compile the whole lane again.
     #[inline(never)]
     fn step_once(&self, driver: &mut Driver<M, T>) -> Stepped {
-        let now = self.clock.now();
+        let (collected, now) = begin_step(self.inbox(), &mut driver.inputs, self.clock);
         if driver
             .suspends
             .was_suspended(now.mono, || self.clock.awake())
         {
             driver.lane.note_suspend();
         }
-        let collected = self.collect_inputs(driver, now.mono);
+        driver.poll_disk(now.mono);
         let Driver {
             lane,
             inputs,
@@ -453,24 +471,6 @@ where
             handled,
             disk_threads: disk_threads.unwrap_or_default(),
         }
-    }
-
-    /// Returns the number of inputs that were collected from the inbox since the start.
-    fn collect_inputs(&self, driver: &mut Driver<M, T>, now: Instant) -> u64 {
-        let collected = self.inbox().collect(&mut driver.inputs);
-        if let Some(disk) = &driver.disk {
-            driver.lane.set_write_times(disk.gauges.write_times(now));
-        }
-        if let Some(space) = &driver.space {
-            if let Some(bytes) = space.take() {
-                driver.inputs.push_back(Input::FreeDisk { bytes });
-            }
-            if now >= driver.free_disk_at {
-                driver.free_disk_at = now.plus_millis(FREE_DISK_EVERY_MILLIS);
-                space.request();
-            }
-        }
-        collected
     }
 
     fn stop_for(&self, error: &warren_cluster_core::lane::Error) -> ! {
