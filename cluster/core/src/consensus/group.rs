@@ -377,17 +377,7 @@ impl Group {
             ));
         }
         self.check_history(&message)?;
-        // A pre-vote that is rejected with a newer term is repeated at once in that term. This
-        // replica may be the only voter with the whole log, so waiting would prolong the outage.
-        let repeats_campaign = message.get_msg_type() == MessageType::MsgRequestPreVoteResponse
-            && message.reject
-            && message.term > self.node.raft.term
-            && self.node.raft.state == StateRole::PreCandidate
-            && self.fitness == Fitness::Fit;
-        let mut stepped = self.node.step(message).map_err(refused);
-        if repeats_campaign && stepped.is_ok() {
-            stepped = self.campaign();
-        }
+        let stepped = self.node.step(message).map_err(refused);
         self.set_election_timeout();
         let raft = &self.node.raft;
         if beat && raft.term == term.0 {

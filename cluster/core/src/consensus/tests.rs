@@ -378,26 +378,6 @@ fn followers_learn_of_commits_immediately_or_with_the_next_message() {
 }
 
 #[test]
-fn fit_replica_repeats_a_campaign_that_failed_because_of_its_old_term() {
-    for (fitness, term) in [(Fitness::Fit, Some(Term(3))), (Fitness::Unsteady, None)] {
-        let mut ahead = start(2, &[1, 2, 3]);
-        ahead.hard.term = Term(2);
-        let mut replicas = BTreeMap::from([start(1, &[1, 2, 3]), ahead].map(|start| {
-            let id = start.replica;
-            let mut replica = Consensus::new(start).expect("valid");
-            replica.tick(Instant(0));
-            (id, replica)
-        }));
-        let candidate = replicas.get_mut(&ReplicaId(1)).expect("a member");
-        candidate.set_fitness(fitness);
-        candidate.campaign().expect("taken");
-        let now = Instant(0).plus_millis(u64::from(ELECTION_TICKS) * TICK_MILLIS);
-        settle(&mut replicas, &mut BTreeMap::new(), now);
-        assert_eq!(replicas[&ReplicaId(1)].leader_term(), term);
-    }
-}
-
-#[test]
 fn no_vote_is_granted_in_the_first_election_timeout_after_a_start() {
     let mut candidate = Consensus::new(start(1, &[1, 2])).expect("valid");
     let mut asked = Consensus::new(start(2, &[1, 2])).expect("valid");
