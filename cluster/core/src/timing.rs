@@ -11,7 +11,8 @@
 
 /// The normal interval between Raft ticks.
 pub const TICK_MILLIS: u64 = 75;
-/// The minimum interval between Raft ticks, on which the length of a leader's lease depends.
+/// The minimum interval between the times at which Raft ticks fall due. The length of a leader's
+/// lease depends on it.
 pub const TICK_MILLIS_MIN: u64 = 67;
 
 /// The election timeout in ticks. Each replica's actual timeout is at least this, and less than

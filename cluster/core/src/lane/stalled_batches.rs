@@ -19,10 +19,10 @@ use crate::machine::Machine;
 use crate::peer_message::PeerMessage;
 use crate::rows::Version;
 
-/// How long a batch may wait, which is enough for definitions to arrive through a relay.
+/// How long a batch waits for disk space or definitions, which may have to arrive through a relay.
 const WAIT_MILLIS_MAX: u64 = 2_000;
-/// The further wait in which a leader that lacks definitions transfers its leadership. The sender
-/// then resends the batch to the next leader. If this node still leads, it refuses the batch.
+/// The further wait in which a leader that lacks definitions transfers its leadership, if another
+/// voter has them. The sender then resends the batch to the next leader.
 const TRANSFER_MILLIS: u64 = 2_000;
 const BYTES_MAX: usize = 64 << 20;
 
@@ -112,7 +112,9 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let fits = first.is_some_and(|it| !self.lacks_space_for(shard, &it.entry));
         if let Some(batch) = first.filter(|it| it.known > ours && it.until <= now.mono) {
             self.definitions_lag.note_missing(batch.known, now.mono);
-            if !shard.is_unlogged() && now.mono < batch.until.plus_millis(TRANSFER_MILLIS) {
+            if now.mono < batch.until.plus_millis(TRANSFER_MILLIS)
+                && self.other_voter_has_definitions(shard, batch, now.mono)
+            {
                 return false;
             }
         }
@@ -131,5 +133,17 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let propose = PeerMessage::Propose { known, entry };
         self.pass_to_replica(from, shard, propose, has_capacity, now, outputs);
         true
+    }
+
+    /// Without such a voter, each following leader would also resign instead of refusing the batch.
+    fn other_voter_has_definitions(&self, shard: ShardId, batch: &Batch, now: Instant) -> bool {
+        self.queue_replica(shard).is_some_and(|replica| {
+            let voters = replica.consensus().members().voters.iter();
+            voters.map(|voter| voter.node()).any(|node| {
+                node != self.options.node
+                    && !self.is_down(node, now)
+                    && (node == batch.from || self.row_sync.version_of(node) >= batch.known)
+            })
+        })
     }
 }

@@ -269,6 +269,46 @@ fn node_that_lacks_definitions_loses_its_leadership() {
     assert_ne!(leads(&net).map(|it| it.1), Some(net.id(one)));
 }
 
+/// A leader that waited for a successor here would never refuse the batch, and neither would the
+/// following leaders.
+#[test]
+fn batch_is_refused_if_no_voter_has_its_definitions() {
+    let shard = ShardId(1);
+    for has_current_voter in [false, true] {
+        let mut net = Net::founded_by(Vec::from_iter((1..=5).map(NodeId)), 5, 1);
+        for a in 0..5 {
+            (0..a).for_each(|b| net.link(a, b));
+        }
+        net.pass(5_000);
+        let [definitions_leader, sender, leader, follower, spare] = [0, 1, 2, 3, 4];
+        for (shard, to) in [(ShardId::DEFINITIONS, definitions_leader), (shard, leader)] {
+            let to = founding(shard, net.id(to));
+            (0..5).for_each(|at| net.transfer(shard, at, to));
+        }
+        net.pass(1_000);
+        for at in [definitions_leader, sender, spare] {
+            remove_from(shard, &mut net, leader, at);
+        }
+        net.propose_to(shard, sender, 0, &[0]);
+        net.pass(1_000);
+        assert_eq!(net.done(sender), [(0, Outcome::Stored)]);
+
+        net.relays = false;
+        net.drop_silently(definitions_leader, leader);
+        if !has_current_voter {
+            net.drop_silently(definitions_leader, follower);
+        }
+        put(&mut net, sender, 1);
+        net.propose_to(shard, sender, 1, &[1]);
+        net.pass(3_500);
+        let outcome = match has_current_voter {
+            true => Outcome::Stored,
+            false => Outcome::Refused,
+        };
+        assert_eq!(net.done(sender), [(1, outcome)]);
+    }
+}
+
 #[test]
 fn partitioned_leader_loses_its_definitions_lease() {
     let (mut net, [leader, one, other]) = cluster();
@@ -360,7 +400,10 @@ fn suspended_node_must_renew_its_leases() {
 
 /// The leader removes the replica of shard 0 that a node has.
 fn remove(net: &mut Net, leader: usize, at: usize) {
-    let shard = ShardId::DEFINITIONS;
+    remove_from(ShardId::DEFINITIONS, net, leader, at);
+}
+
+fn remove_from(shard: ShardId, net: &mut Net, leader: usize, at: usize) {
     let members = net.lane(leader).status(shard).expect("hosted").members;
     let id = net.id(at);
     let voter = members.voters.iter().find(|it| it.node() == id);

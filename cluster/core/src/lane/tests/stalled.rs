@@ -190,7 +190,7 @@ fn host_that_lacks_definitions_refuses_only_the_batches_for_unknown_queues() {
 }
 
 #[test]
-fn leader_that_lacks_definitions_is_unfit_before_it_refuses_a_batch() {
+fn sole_voter_that_lacks_definitions_does_not_wait_for_a_successor() {
     let mut leader = Leader::new();
     let (shard, term) = (SHARD, Term(1));
     leader.inputs.push_back(Input::Reconciled { shard, term });
@@ -203,15 +203,8 @@ fn leader_that_lacks_definitions_is_unfit_before_it_refuses_a_batch() {
             |it| matches!(it, PeerMessage::Outcome { outcome, .. } if outcome == Outcome::Refused),
         )
     };
-    leader.pass(3_000);
-    assert!(
-        leader
-            .lane
-            .definitions_lag
-            .lasts(Version(0), leader.now.mono)
-    );
+    leader.pass(1_800);
     assert!(!has_refused(&leader));
-    // No other voter can take over here, and the wait stays bounded.
-    leader.pass(1_500);
+    leader.pass(300);
     assert!(has_refused(&leader));
 }
