@@ -32,6 +32,7 @@ mod layout;
 mod leaders;
 mod load;
 mod paths;
+mod returns;
 mod risk;
 mod target;
 #[cfg(test)]

@@ -7,6 +7,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::load::LoadBalancer;
+use super::returns::Returns;
 use super::{Change, Obstacle, Options, ReportedState, cluster, layout, removable_node};
 use crate::ids::{NodeId, ReplicaId, ShardId, Term, Time};
 use crate::lane::{DiskStatus, PeerStatus, ShardStatus};
@@ -113,6 +114,7 @@ pub struct Driver {
     /// The time at which the consumers of earlier transfers will have moved, at the rate
     /// `CONSUMERS_PER_MILLI`.
     moved_at: Time,
+    returns: Returns,
     load: LoadBalancer,
 }
 
@@ -126,6 +128,7 @@ impl Driver {
             transferred: BTreeMap::new(),
             led_since: BTreeMap::new(),
             moved_at: Time(0),
+            returns: Returns::default(),
             load: LoadBalancer::default(),
         }
     }
@@ -139,6 +142,7 @@ impl Driver {
         now: Time,
     ) -> Steps {
         self.note_down(view, now);
+        self.returns.review(view, now);
         let mut replicas = Cow::Borrowed(&view.directory.replicas);
         let mut is_impaired = false;
         for status in view.led.iter().filter(|it| !it.health.impaired.is_empty()) {
@@ -176,12 +180,15 @@ impl Driver {
             }
             let leadership = (*shard, leads.get(shard).copied().unwrap_or_default());
             let since = self.led_since.get(&leadership).copied().unwrap_or(now);
+            if !must_yield && now.0 < since.0 + self.returns.delay_millis(leadership, to.node()) {
+                return false;
+            }
             let is_early = now.0 < since.0 + LEADERSHIP_KEPT_MILLIS
                 || is_too_busy(to.node(), *shard, view.led);
             let must_wait = (is_early && (!must_yield || self.keeps_returning(*shard)))
                 || (!is_impaired && now.0 + TRANSFER_BURST_MILLIS < self.moved_at.0);
             waits |= must_wait;
-            !must_wait && self.begin_transfer(leadership, view, now)
+            !must_wait && self.begin_transfer(leadership, to.node(), view, now)
         });
         let is_busy = waits || !steps.is_empty() || !are_settled(view.directory, view.led.iter());
         Steps { steps, is_busy }
@@ -196,11 +203,18 @@ impl Driver {
 
     /// Records an attempt to transfer a leadership. Returns false if it was already offered
     /// recently.
-    fn begin_transfer(&mut self, leadership: (ShardId, Term), view: &View<'_>, now: Time) -> bool {
+    fn begin_transfer(
+        &mut self,
+        leadership: (ShardId, Term),
+        to: NodeId,
+        view: &View<'_>,
+        now: Time,
+    ) -> bool {
         if self.transferred.contains_key(&leadership) {
             return false;
         }
         self.transferred.insert(leadership, now);
+        self.returns.note_transfer(leadership, to, now);
         let status = view.led.iter().find(|it| it.shard == leadership.0);
         let millis = status.map_or(0, |it| it.health.consumers / CONSUMERS_PER_MILLI);
         self.moved_at = Time(self.moved_at.0.max(now.0) + millis);

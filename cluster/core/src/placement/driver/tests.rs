@@ -86,6 +86,14 @@ impl World {
         steps.iter().filter(|it| is_transfer(it)).count()
     }
 
+    /// Advances `now` until the driver transfers the leadership.
+    fn seconds_until_transfer(&mut self, led: &ShardStatus, now: &mut u64) -> u64 {
+        let seconds = (0..1000).find(|it| self.transfers(led, None, *now + 1000 * it) > 0);
+        let seconds = seconds.expect("the leadership is transferred");
+        *now += 1000 * seconds;
+        seconds
+    }
+
     fn plan(&mut self, versions: &[(NodeId, Option<u32>)], now: u64) -> Next {
         let report = |(node, version): &(NodeId, Option<u32>)| {
             let report = version.map(|version| Report {
@@ -117,6 +125,49 @@ fn new_leadership_is_kept_briefly_and_its_transfer_is_then_retried() {
         1,
         "the transfer is retried"
     );
+}
+
+#[test]
+fn leadership_that_keeps_returning_is_kept_for_longer_each_time() {
+    let mut world = World::new();
+    let mut led = world.want_second();
+    let mut now = 0;
+    for (term, seconds) in (1..).zip([5, 5, 20, 80, 300, 300]) {
+        led.leader = Some((Term(term), FIRST));
+        assert_eq!(world.seconds_until_transfer(&led, &mut now), seconds);
+    }
+    now += 600_000;
+    led.leader = Some((Term(20), FIRST));
+    assert_eq!(world.seconds_until_transfer(&led, &mut now), 5);
+}
+
+#[test]
+fn leadership_that_returns_for_a_known_reason_is_not_kept_for_longer() {
+    for reason in ["restart", "impairment", "new preferred leader"] {
+        let mut world = World::new();
+        let mut now = 0;
+        for term in 1..5 {
+            let mut led = world.want_second();
+            led.leader = Some((Term(term), FIRST));
+            assert_eq!(world.seconds_until_transfer(&led, &mut now), 5, "{reason}");
+            let mut reachable = BTreeSet::from([SECOND]);
+            match reason {
+                "restart" => reachable.clear(),
+                "impairment" => led.health.impaired = vec![led.members.voters[0]],
+                _ => {
+                    let row = world.directory.replicas.get_mut(&SHARD).expect("assigned");
+                    row.value.voters.reverse();
+                }
+            }
+            let view = View {
+                node: FIRST,
+                directory: &world.directory,
+                reachable: &reachable,
+                led: &[led],
+            };
+            world.driver.step(&view, |_| false, Time(now));
+        }
+    }
 }
 
 #[test]
