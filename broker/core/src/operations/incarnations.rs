@@ -205,8 +205,11 @@ fn sweep(
             None => Precondition::Absent(IncarnationRow::key(node)),
         };
         // If nodes start together, these preconditions let only the first one act on the outage.
-        let others = topology.incarnations().map(|(other, _)| other);
-        let others = others.filter(|other| was_paused && *other != node);
+        // A fence hides an outage, so the node must check again if that fence has since ended.
+        let others = topology.incarnations().filter(|(other, row)| {
+            *other != node && (was_paused || (row.fenced && !incarnation.fenced))
+        });
+        let others = others.map(|(other, _)| other);
         gathered.add(Transaction {
             preconditions: others.chain([node]).map(unchanged).collect(),
             writes: vec![incarnation.put(node)],

@@ -340,6 +340,19 @@ fn a_reachable_fenced_node_does_not_count_as_restarted() {
     assert_eq!(restarted, Some(false));
 }
 
+/// A starting node's definitions can lack the latest commits.
+#[test]
+fn fence_that_has_ended_does_not_hide_an_outage() {
+    let mut world = World::new();
+    world.run(fence(&world.topology, THERE));
+    let outdated = begin(&world.topology, home(HERE, 2), false);
+    world.run(begin(&world.topology, home(THERE, 2), false));
+    let committed = world.replicated.transact(&outdated[0], &mut Vec::new());
+    assert!(matches!(committed, Committed::Conflict { .. }));
+    let was_down = was_cluster_down(&world.topology, &[THERE], |_| Some(Incarnation(3)));
+    assert_eq!(was_down, Some(true));
+}
+
 #[test]
 fn a_fence_deletes_many_queues_in_pages_and_spares_a_new_incarnation() {
     let mut world = World::new();
