@@ -12,6 +12,7 @@ mod scenario;
 use warren_broker_core::protocol::Protocol;
 use warren_cluster_core::ids::ShardId;
 use warren_cluster_core::members::all_shards;
+use warren_cluster_core::timing::LEASE_EXPIRY_WAIT_MILLIS;
 
 use super::Cluster;
 use super::wire::{Queue, Settings};
@@ -31,6 +32,9 @@ const ROUND_MICROS: u64 = 20_000;
 const MONITOR_MICROS: u64 = SECOND / 2;
 /// The longest pause of a bystander, for each fault or restart that affects replication at a time.
 const PAUSE_MICROS_MAX: u64 = 5 * SECOND;
+/// A subscription declares and binds a queue. A node that loses packets keeps renewing its
+/// definitions lease, so each of these changes can wait for that lease to expire (rule 10).
+const SUBSCRIPTION_MICROS_MAX: u64 = 2 * 1000 * LEASE_EXPIRY_WAIT_MILLIS;
 /// The time in which all other clients must recover once their fault has ended.
 const RECOVERY_MICROS_MAX: u64 = 15 * SECOND;
 /// The most new leaders of one shard that a fault or a restart may cause, even if it repeats.
@@ -318,7 +322,11 @@ impl Run {
                 let confirms = self.ledger.newly_confirmed.len() - confirms_before;
                 self.cluster.stats.bystander_confirms += confirms as u64;
             }
-            let pause_max = PAUSE_MICROS_MAX * causes.max(1) as u64;
+            let mut pause_max = PAUSE_MICROS_MAX * causes.max(1) as u64;
+            let loses_packets = |it: &Fault| matches!(it.kind, Kind::PacketLoss { .. });
+            if !client.is_subscribed() && self.faults.iter().any(loses_packets) {
+                pause_max += SUBSCRIPTION_MICROS_MAX;
+            }
             if let Some((since, subject)) = client.wait(&self.ledger)
                 && now > since + pause_max
             {
