@@ -175,12 +175,10 @@ impl Driver {
             let Step::TransferLeadership(to) = step else {
                 return true;
             };
-            if is_leaving(to.node()) {
-                return false;
-            }
             let leadership = (*shard, leads.get(shard).copied().unwrap_or_default());
             let since = self.led_since.get(&leadership).copied().unwrap_or(now);
-            if !must_yield && now.0 < since.0 + self.returns.delay_millis(leadership, to.node()) {
+            let is_delayed = now.0 < since.0 + self.returns.delay_millis(leadership, to.node());
+            if (is_delayed && !must_yield) || is_leaving(to.node()) {
                 return false;
             }
             let is_early = now.0 < since.0 + LEADERSHIP_KEPT_MILLIS

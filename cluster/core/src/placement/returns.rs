@@ -9,8 +9,6 @@ use std::collections::BTreeMap;
 use super::driver::View;
 use crate::ids::{NodeId, ShardId, Term, Time};
 
-/// The delay after a leadership has returned once, twice, and so on. The last one repeats.
-const DELAYS_MILLIS: [u64; 4] = [0, 20_000, 80_000, 300_000];
 /// A transfer is remembered for this long.
 const WINDOW_MILLIS: u64 = 600_000;
 
@@ -24,7 +22,7 @@ struct Transfer {
     term: Term,
     at: Time,
     /// How often the leadership had returned before this transfer.
-    returns: usize,
+    returns: u64,
 }
 
 impl Returns {
@@ -43,26 +41,35 @@ impl Returns {
 
     /// For how long this node keeps a leadership before it transfers it to `to` again.
     pub(super) fn delay_millis(&self, leadership: (ShardId, Term), to: NodeId) -> u64 {
-        let returns = self.count(leadership, to).min(DELAYS_MILLIS.len());
-        DELAYS_MILLIS[returns.saturating_sub(1)]
+        match self.count(leadership, to) {
+            0 | 1 => 0,
+            2 => 20_000,
+            3 => 80_000,
+            _ => 300_000,
+        }
     }
 
-    fn count(&self, (shard, term): (ShardId, Term), to: NodeId) -> usize {
+    fn count(&self, (shard, term): (ShardId, Term), to: NodeId) -> u64 {
         let last = self.0.get(&shard).filter(|it| it.to == to);
-        last.map_or(0, |it| it.returns + usize::from(it.term != term))
+        // A transfer and a return take one term each. Other voters may have had some of them.
+        last.map_or(0, |it| {
+            it.returns
+                .saturating_add(term.0.saturating_sub(it.term.0) / 2)
+        })
     }
 
     /// Forgets old transfers, and those whose return has another explanation: a restart, a known
-    /// impairment or a new preferred leader.
+    /// impairment or a new preferred leader. A replica that has to move away is not delayed either.
     pub(super) fn review(&mut self, view: &View<'_>, now: Time) {
         self.0.retain(|shard, transfer| {
             let row = view.directory.replicas.get(shard);
-            let preferred = row.and_then(|it| it.value.voters.first());
+            let voters = row.map_or(&[][..], |it| &it.value.voters);
             let led = view.led.iter().filter(|it| it.shard == *shard);
             let mut impaired = led.flat_map(|it| &it.health.impaired);
             now.0 < transfer.at.0 + WINDOW_MILLIS
                 && view.reachable.contains(&transfer.to)
-                && preferred.is_some_and(|it| it.node() == transfer.to)
+                && voters.first().is_some_and(|it| it.node() == transfer.to)
+                && voters.iter().any(|it| it.node() == view.node)
                 && !impaired.any(|it| it.node() == transfer.to)
         });
     }

@@ -132,32 +132,34 @@ fn leadership_that_keeps_returning_is_kept_for_longer_each_time() {
     let mut world = World::new();
     let mut led = world.want_second();
     let mut now = 0;
-    for (term, seconds) in (1..).zip([5, 5, 20, 80, 300, 300]) {
+    for (term, seconds) in (1..).step_by(2).zip([5, 5, 20, 80, 300, 300]) {
         led.leader = Some((Term(term), FIRST));
         assert_eq!(world.seconds_until_transfer(&led, &mut now), seconds);
     }
     now += 600_000;
     led.leader = Some((Term(20), FIRST));
     assert_eq!(world.seconds_until_transfer(&led, &mut now), 5);
+    led.leader = Some((Term(24), FIRST));
+    let seconds = world.seconds_until_transfer(&led, &mut now);
+    assert_eq!(seconds, 20, "a third voter has had one return");
 }
 
 #[test]
 fn leadership_that_returns_for_a_known_reason_is_not_kept_for_longer() {
-    for reason in ["restart", "impairment", "new preferred leader"] {
+    for reason in ["restart", "impairment", "move", "new preferred leader"] {
         let mut world = World::new();
         let mut now = 0;
-        for term in 1..5 {
+        for term in [1, 3, 5, 7] {
             let mut led = world.want_second();
             led.leader = Some((Term(term), FIRST));
             assert_eq!(world.seconds_until_transfer(&led, &mut now), 5, "{reason}");
             let mut reachable = BTreeSet::from([SECOND]);
+            let row = world.directory.replicas.get_mut(&SHARD).expect("assigned");
             match reason {
                 "restart" => reachable.clear(),
                 "impairment" => led.health.impaired = vec![led.members.voters[0]],
-                _ => {
-                    let row = world.directory.replicas.get_mut(&SHARD).expect("assigned");
-                    row.value.voters.reverse();
-                }
+                "move" => row.value.voters.truncate(1),
+                _ => row.value.voters.reverse(),
             }
             let view = View {
                 node: FIRST,
