@@ -111,10 +111,11 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let first = self.stalled.batches.get(&shard).and_then(VecDeque::front);
         let fits = first.is_some_and(|it| !self.lacks_space_for(shard, &it.entry));
         if let Some(batch) = first.filter(|it| it.known > ours && it.until <= now.mono) {
-            self.definitions_lag.note_missing(batch.known, now.mono);
-            if now.mono < batch.until.plus_millis(TRANSFER_MILLIS)
-                && self.other_voter_has_definitions(shard, batch, now.mono)
-            {
+            let has_successor = self.other_voter_has_definitions(shard, batch, now.mono);
+            if has_successor || shard.is_unlogged() {
+                self.definitions_lag.note_missing(batch.known, now.mono);
+            }
+            if has_successor && now.mono < batch.until.plus_millis(TRANSFER_MILLIS) {
                 return false;
             }
         }
@@ -135,7 +136,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         true
     }
 
-    /// Without such a voter, each following leader would also resign instead of refusing the batch.
+    /// A leader resigns only for such a voter. Otherwise each following leader would resign too.
     fn other_voter_has_definitions(&self, shard: ShardId, batch: &Batch, now: Instant) -> bool {
         self.queue_replica(shard).is_some_and(|replica| {
             let voters = replica.consensus().members().voters.iter();

@@ -306,6 +306,8 @@ fn batch_is_refused_if_no_voter_has_its_definitions() {
             false => Outcome::Refused,
         };
         assert_eq!(net.done(sender), [(1, outcome)]);
+        let has_resigned = net.lane(leader).led_term(shard).is_none();
+        assert_eq!(has_resigned, has_current_voter);
     }
 }
 
