@@ -206,9 +206,11 @@ fn sweep(
         };
         // If nodes start together, these preconditions let only the first one act on the outage.
         // A fence hides an outage, so the node must check again if that fence has since ended.
-        let others = topology.incarnations().filter(|(other, row)| {
-            *other != node && (was_paused || (row.fenced && !incarnation.fenced))
-        });
+        // Fenced nodes are exempt, so that several of them can rejoin without conflicts.
+        let is_fenced = incarnation.fenced || before.is_some_and(|(_, row)| row.fenced);
+        let others = topology
+            .incarnations()
+            .filter(|(other, row)| *other != node && (was_paused || (row.fenced && !is_fenced)));
         let others = others.map(|(other, _)| other);
         gathered.add(Transaction {
             preconditions: others.chain([node]).map(unchanged).collect(),

@@ -354,6 +354,16 @@ fn fence_that_has_ended_does_not_hide_an_outage() {
 }
 
 #[test]
+fn fenced_nodes_rejoin_without_conflicts() {
+    let mut world = World::new();
+    for node in [HERE, THERE] {
+        world.run(fence(&world.topology, node));
+    }
+    let renewals = [HERE, THERE].map(|node| begin(&world.topology, home(node, 2), false));
+    assert_eq!(world.run(renewals.concat()).len(), 2);
+}
+
+#[test]
 fn a_fence_deletes_many_queues_in_pages_and_spares_a_new_incarnation() {
     let mut world = World::new();
     world.exchange("auto-delete", true);
