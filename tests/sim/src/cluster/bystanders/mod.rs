@@ -34,7 +34,7 @@ const MONITOR_MICROS: u64 = SECOND / 2;
 const PAUSE_MICROS_MAX: u64 = 5 * SECOND;
 /// A subscription declares and binds a queue. A node that loses packets keeps renewing its
 /// definitions lease, so each of these changes can wait for that lease to expire (rule 10).
-const SUBSCRIPTION_MICROS_MAX: u64 = 2 * 1000 * LEASE_EXPIRY_WAIT_MILLIS;
+const LEASE_WAITS_MICROS: u64 = 2 * 1000 * LEASE_EXPIRY_WAIT_MILLIS;
 /// The time in which all other clients must recover once their fault has ended.
 const RECOVERY_MICROS_MAX: u64 = 15 * SECOND;
 /// The most new leaders of one shard that a fault or a restart may cause, even if it repeats.
@@ -324,8 +324,10 @@ impl Run {
             }
             let mut pause_max = PAUSE_MICROS_MAX * causes.max(1) as u64;
             let loses_packets = |it: &Fault| matches!(it.kind, Kind::PacketLoss { .. });
-            if !client.is_subscribed() && self.faults.iter().any(loses_packets) {
-                pause_max += SUBSCRIPTION_MICROS_MAX;
+            let declares = client.settings.queue != Queue::Durable
+                || client.settings.protocol == Protocol::Mqtt;
+            if declares && !client.is_subscribed() && self.faults.iter().any(loses_packets) {
+                pause_max += LEASE_WAITS_MICROS;
             }
             if let Some((since, subject)) = client.wait(&self.ledger)
                 && now > since + pause_max
