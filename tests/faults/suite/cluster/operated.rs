@@ -21,8 +21,9 @@ use crate::{http, refusals, system};
 const FIRST: usize = 3;
 const LOADED: usize = 2;
 const QUEUES: usize = 12;
-/// The time in which a health check must reach its expected status.
-const HEALTH_LIMIT: Duration = Duration::from_secs(30);
+/// The time in which a health check must reach its expected status. A link can fail on a starved
+/// machine, and no safe stop then relies on it for 30 s after a restart.
+const HEALTH_LIMIT: Duration = Duration::from_secs(60);
 pub(crate) const CRITICAL: &str = "/api/health/checks/node-is-quorum-critical";
 const READY: &str = "/api/health/checks/ready-to-serve-clients";
 
@@ -245,17 +246,15 @@ impl Site {
         Ok(load)
     }
 
-    /// The status of a node's health check, or `None` if the node does not respond.
-    fn health(&self, at: usize, check: &str) -> Option<u16> {
-        let answer = http::send(&self.members[at].node.address("http"), "GET", check);
-        answer.ok().map(|(status, _)| status)
-    }
-
     fn health_becomes(&self, at: usize, check: &str, wanted: u16) -> Result<()> {
-        let what = format!("{wanted} from {check} of node {}", self.members[at].id);
-        system::until(&what, HEALTH_LIMIT, || {
-            Ok(self.health(at, check) == Some(wanted))
-        })
+        let Member { id, node, .. } = &self.members[at];
+        let what = format!("{wanted} from {check} of node {id}");
+        let mut last = None;
+        let reached = system::until(&what, HEALTH_LIMIT, || {
+            let answer = last.insert(http::send(&node.address("http"), "GET", check));
+            Ok(answer.as_ref().is_ok_and(|it| it.0 == wanted))
+        });
+        reached.with_context(|| format!("the last response was {last:?}"))
     }
 
     fn stop(self) -> Result<()> {

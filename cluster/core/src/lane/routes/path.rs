@@ -212,9 +212,12 @@ impl Path {
     /// one of several working relays.
     pub(super) fn choose(&mut self, spread: usize, now: Instant) -> Option<NodeId> {
         let current = self.via;
+        // A peer cannot respond before its own link has connected, so a link that begins to work
+        // during a round must not be judged by that round.
+        let has_worked = is_within(RELAY_TIMEOUT_MILLIS, self.worked_at, now);
         if current.is_some() {
             self.relayed_at = now;
-        } else if !self.suspects_link(now) {
+        } else if !self.suspects_link(now) && (has_worked || self.round.is_none()) {
             self.worked_at = Some(now);
         }
         if self.relayed_at.plus_millis(STEADY_MILLIS) <= now {
@@ -276,6 +279,40 @@ mod tests {
             path.note_packet(Instant(0), now);
             assert_eq!(path.has_failed(now), expected);
             assert!(!path.is_lossy(now.plus_millis(LOSS_MILLIS)));
+        }
+    }
+
+    #[test]
+    fn unanswered_round_is_a_failure_only_if_the_link_worked_when_it_began() {
+        let (start, relay) = (Instant(0).plus_millis(60_000), Some(NodeId(3)));
+        // The peer is new, or returns from a partition, or was heard all along.
+        for (heard_at, expected) in [
+            (None, false),
+            (Some(Instant(0)), false),
+            (Some(start), true),
+        ] {
+            let mut path = Path {
+                is_linked: true,
+                is_suspected_by_peer: true,
+                heard_at,
+                worked_at: heard_at,
+                ..Path::default()
+            };
+            assert_eq!(path.choose(0, start), None);
+            let probe = path.take_probe(start).expect("is due");
+            path.note_response(probe.round, relay, false, start);
+            // The peer's own link has connected too late for the direct response.
+            let end = start.plus_millis(LINK_GRACE_MILLIS);
+            path.heard_at = Some(end);
+            path.via = path.choose(0, end);
+            assert_eq!(path.via, relay);
+
+            let later = end.plus_millis(ROUND_MILLIS);
+            let probe = path.take_probe(later).expect("is due");
+            path.note_response(probe.round, relay, false, later);
+            path.note_response(probe.round, None, false, later);
+            assert_eq!(path.choose(0, later), relay.filter(|_| expected));
+            assert_eq!(path.has_failed(later), expected, "{heard_at:?}");
         }
     }
 
