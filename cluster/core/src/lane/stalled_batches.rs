@@ -111,11 +111,10 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let first = self.stalled.batches.get(&shard).and_then(VecDeque::front);
         let fits = first.is_some_and(|it| !self.lacks_space_for(shard, &it.entry));
         if let Some(batch) = first.filter(|it| it.known > ours && it.until <= now.mono) {
-            let has_successor = self.other_voter_has_definitions(shard, batch, now.mono);
-            if has_successor || shard.is_unlogged() {
-                self.definitions_lag.note_missing(batch.known, now.mono);
-            }
-            if has_successor && now.mono < batch.until.plus_millis(TRANSFER_MILLIS) {
+            self.definitions_lag.note_missing(batch.known, now.mono);
+            if self.other_voter_has_definitions(shard, batch, now.mono)
+                && now.mono < batch.until.plus_millis(TRANSFER_MILLIS)
+            {
                 return false;
             }
         }
@@ -136,7 +135,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         true
     }
 
-    /// A leader resigns only for such a voter. Otherwise each following leader would resign too.
+    /// Without such a voter, the next leader could not store the batch either.
     fn other_voter_has_definitions(&self, shard: ShardId, batch: &Batch, now: Instant) -> bool {
         self.queue_replica(shard).is_some_and(|replica| {
             let voters = replica.consensus().members().voters.iter();

@@ -185,18 +185,22 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     fn tick_queues(&mut self, tick: &mut RaftTick, node_fitness: Fitness, now: Now) {
         // Missing definitions make a node unfit only for queue shards. For shard 0, Raft ensures
         // that a leader has them.
-        let lacks_definitions = self
-            .definitions_lag
-            .lasts(self.store.definitions_version, now.mono);
+        let ours = self.store.definitions_version;
+        let lacks_definitions = self.definitions_lag.lasts(ours, now.mono);
         let (peers, row_sync) = (&self.peers, &self.row_sync);
         let is_down = |node| peers.is_down(node, row_sync.last_received_at(node), now.mono);
+        let me = self.options.node;
+        let is_ahead = |node| node != me && !is_down(node) && row_sync.version_of(node) > ours;
         for (replica, emitted) in self.queues.iter_mut().zip(&mut self.emitted) {
             if replica.is_unused() {
                 continue;
             }
             let is_stuck = self.store.blocked.contains(&replica.shard())
                 && replica.consensus().stalled_micros() > UNCOMMITTED_MICROS_MAX;
-            let fitness = match lacks_definitions || is_stuck {
+            // If no voter has newer definitions, each following leader would resign too.
+            let mut voters = replica.consensus().members().voters.iter();
+            let is_behind = lacks_definitions && voters.any(|it| is_ahead(it.node()));
+            let fitness = match is_behind || is_stuck {
                 true => Fitness::Unfit,
                 false => node_fitness.max(self.lifecycle.fitness(replica.serving_term().is_some())),
             };

@@ -289,9 +289,12 @@ fn batch_is_refused_if_no_voter_has_its_definitions() {
         for at in [definitions_leader, sender, spare] {
             remove_from(shard, &mut net, leader, at);
         }
-        net.propose_to(shard, sender, 0, &[0]);
-        net.pass(1_000);
-        assert_eq!(net.done(sender), [(0, Outcome::Stored)]);
+        let unlogged = ShardId::queues_of(net.id(leader));
+        for shard in [shard, unlogged] {
+            net.propose_to(shard, sender, 0, &[0]);
+            net.pass(1_000);
+            assert_eq!(net.done(sender), [(0, Outcome::Stored)]);
+        }
 
         net.relays = false;
         net.drop_silently(definitions_leader, leader);
@@ -300,12 +303,16 @@ fn batch_is_refused_if_no_voter_has_its_definitions() {
         }
         put(&mut net, sender, 1);
         net.propose_to(shard, sender, 1, &[1]);
+        // The leader also lacks the definitions for a batch to one of its existing queues.
+        net.propose_to(unlogged, sender, 2, &[0]);
         net.pass(3_500);
         let outcome = match has_current_voter {
             true => Outcome::Stored,
             false => Outcome::Refused,
         };
-        assert_eq!(net.done(sender), [(1, outcome)]);
+        let mut done = net.done(sender);
+        done.sort_by_key(|it| it.0);
+        assert_eq!(done, [(1, outcome), (2, Outcome::Stored)]);
         let has_resigned = net.lane(leader).led_term(shard).is_none();
         assert_eq!(has_resigned, has_current_voter);
     }
