@@ -51,10 +51,11 @@ impl Returns {
 
     fn count(&self, (shard, term): (ShardId, Term), to: NodeId) -> u64 {
         let last = self.0.get(&shard).filter(|it| it.to == to);
-        // A transfer and a return take one term each. Other voters may have had some of them.
+        // A transfer and a return take one term each, and other voters may have had some of them.
+        // A transfer that fails takes only one term.
         last.map_or(0, |it| {
-            it.returns
-                .saturating_add(term.0.saturating_sub(it.term.0) / 2)
+            let terms = term.0.saturating_sub(it.term.0);
+            it.returns.saturating_add((terms / 2).max(terms.min(1)))
         })
     }
 

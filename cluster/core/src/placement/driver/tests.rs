@@ -145,6 +145,17 @@ fn leadership_that_keeps_returning_is_kept_for_longer_each_time() {
 }
 
 #[test]
+fn transfer_that_keeps_failing_is_delayed_too() {
+    let mut world = World::new();
+    let mut led = world.want_second();
+    let mut now = 0;
+    for (term, seconds) in (1..).zip([5, 5, 20, 80]) {
+        led.leader = Some((Term(term), FIRST));
+        assert_eq!(world.seconds_until_transfer(&led, &mut now), seconds);
+    }
+}
+
+#[test]
 fn leadership_that_returns_for_a_known_reason_is_not_kept_for_longer() {
     for reason in ["restart", "impairment", "move", "new preferred leader"] {
         let mut world = World::new();
