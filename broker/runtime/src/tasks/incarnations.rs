@@ -5,12 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use warren_broker_core::definitions::{NodeIncarnation, RowStore};
+use warren_broker_core::definitions::RowStore;
 use warren_broker_core::dispatch::work::Work;
 use warren_broker_core::node::NODE;
 use warren_broker_core::operations::incarnations::{self, Next, OutageCheck, UnreachableNodes};
 use warren_broker_core::operations::mqtt_leftovers::{GRACE_MILLIS, MqttLeftovers};
 use warren_broker_core::operations::orphans;
+use warren_broker_core::topology::Topology;
 use warren_cluster::task::spawn_blocking;
 use warren_cluster_core::ids::{Incarnation, NodeId, ShardId};
 use warren_cluster_core::inbox::Input;
@@ -31,10 +32,15 @@ pub async fn begin(broker: &Broker) {
     let mut outage = OutageCheck::default();
     loop {
         let home = broker.home();
-        if OutageCheck::is_open(&broker.topology(), home) {
-            outage.record(home, was_cluster_down(broker).await);
+        let mut topology = Arc::clone(&broker.topology());
+        if OutageCheck::is_open(&topology, home) {
+            // The commit's preconditions must describe the topology that the check has read.
+            let was_down;
+            (was_down, topology) = was_cluster_down(broker).await;
+            outage.record(home, was_down);
         }
-        if is_begun(broker, home, outage.was_before(home)).await {
+        let next = incarnations::next(&topology, home, outage.was_before(home));
+        if is_begun(broker, next).await {
             break;
         }
     }
@@ -76,8 +82,7 @@ async fn take_new(broker: &Broker) {
 }
 
 /// Takes the next step to begin this node's incarnation. Returns true if no step was left.
-async fn is_begun(broker: &Broker, home: NodeIncarnation, was_down: bool) -> bool {
-    let next = incarnations::next(&broker.topology(), home, was_down);
+async fn is_begun(broker: &Broker, next: Next) -> bool {
     match next {
         Next::NewIncarnation => take_new(broker).await,
         Next::Commit(transactions) => {
@@ -91,8 +96,9 @@ async fn is_begun(broker: &Broker, home: NodeIncarnation, was_down: bool) -> boo
 }
 
 /// Waits until it is known whether the whole cluster was down. A node that has a leader, but
-/// reaches too few nodes to know, assumes that the others kept running.
-async fn was_cluster_down(broker: &Broker) -> bool {
+/// reaches too few nodes to know, assumes that the others kept running. Also returns the topology
+/// on which the result is based.
+async fn was_cluster_down(broker: &Broker) -> (bool, Arc<Topology>) {
     let lane = broker.lane();
     let mut period = tokio::time::interval(MEET_PERIOD);
     let mut until = None;
@@ -104,14 +110,14 @@ async fn was_cluster_down(broker: &Broker) -> bool {
             continue;
         }
         let incarnation = |node| lane.incarnation_of(node);
-        let known = others(broker).and_then(|others| {
-            incarnations::was_cluster_down(&broker.topology(), &others, incarnation)
-        });
+        let topology = Arc::clone(&broker.topology());
+        let known = others(broker)
+            .and_then(|others| incarnations::was_cluster_down(&topology, &others, incarnation));
         if let Some(was_down) = known {
-            return was_down;
+            return (was_down, topology);
         }
         if now >= *until.get_or_insert(now + MEET_LIMIT) {
-            return false;
+            return (false, topology);
         }
     }
 }
@@ -171,7 +177,8 @@ pub async fn renew(broker: &Arc<Broker>) {
         return;
     }
     take_new(broker).await;
-    while !is_begun(broker, broker.home(), false).await {}
+    let next = || incarnations::next(&broker.topology(), broker.home(), false);
+    while !is_begun(broker, next()).await {}
     announce_incarnation(broker);
 }
 
