@@ -96,10 +96,11 @@ impl<I> Submissions<I> {
     }
 }
 
-/// Collects the inputs of a step. Returns the number collected since the start, and the step's time.
+/// Collects the inputs of a step. Returns the total number collected, and the step's time.
 ///
-/// The clock is read last, because the thread can be delayed at any point. If a heartbeat or a lease
-/// request were newer than its step's time, this node could act before the sender's lease expires.
+/// The clock is read last, because the thread can be delayed at any point. If a heartbeat or a
+/// lease request were newer than its step's time, this node could act before the sender's lease
+/// expires.
 pub(crate) fn begin_step<I>(
     mut submissions: MutexGuard<'_, Submissions<I>>,
     into: &mut impl Extend<I>,
