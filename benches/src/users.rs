@@ -19,6 +19,9 @@ const GATEWAYS: usize = 64;
 const USERS_PER_GATEWAY: usize = 32;
 /// This time includes the logging of deferred settles.
 const SETTLE_MILLIS: u64 = 110;
+/// In this time, every replica checks its new queues in the background, one shard per tick. That is
+/// a cost of the arrival, and would otherwise be counted for whatever follows.
+const CHECK_MILLIS: u64 = 3000;
 
 pub struct Users {
     cluster: Cluster,
@@ -70,6 +73,7 @@ impl Users {
             self.cluster.send(gateway, requests);
         }
         self.await_frames(FrameKind::Method, 4 * USERS_PER_GATEWAY);
+        self.cluster.pass(CHECK_MILLIS);
     }
 
     /// Sends each user a message of its own.
