@@ -59,6 +59,13 @@ impl Disks {
         self.is_outdated |= was_full != self.is_full(node);
     }
 
+    /// Drops reports that arrived after their node's disconnection. Nothing would replace them.
+    fn forget_disconnected(&mut self, peers: &Peers) {
+        while let Some(node) = self.peers.keys().find(|it| !peers.is_connected(**it)) {
+            self.update(*node, None);
+        }
+    }
+
     /// Handles the report of a cluster before version 3, which has only the space for publishes.
     pub(super) fn update_from_old_report(
         &mut self,
@@ -197,6 +204,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
 
     /// Decides which shards are blocked and which followers are paused, and reports to the others.
     pub(super) fn review_disks(&mut self, now: Instant) {
+        self.disks.forget_disconnected(&self.peers);
         self.disks.is_outdated = false;
         let is_full = self.store.log.space_for_publishes().is_none();
         self.disks

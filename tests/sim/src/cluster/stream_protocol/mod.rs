@@ -170,7 +170,10 @@ impl Run {
                 (false, _) => "liveness",
             };
             if self.cluster.now > deadline {
-                let text = format!("{created} sent, {confirmed} confirmed, {delivered} delivered");
+                let state = self.cluster.state();
+                let text = format!(
+                    "{created} sent, {confirmed} confirmed, {delivered} delivered; {state}"
+                );
                 return self.cluster.fail(unmet, &text);
             }
             for _ in 0..20 {

@@ -1,4 +1,4 @@
-//! Three nodes with backlogs, and disks that are full or slow.
+//! Clusters with backlogs, and disks that are full or slow.
 
 use super::*;
 use crate::inbox::Recovery;
@@ -10,9 +10,13 @@ use crate::members::{CLUSTER_VERSION, fixtures};
 const SHARD: ShardId = ShardId(1);
 const BODY_BYTES: u32 = 2_000;
 
-/// A cluster of the current version, with the leader of [`SHARD`] and its two followers.
 fn three() -> (Cluster, [usize; 3]) {
-    let mut cluster = Cluster::new(1, 3);
+    nodes()
+}
+
+/// A cluster of the current version, with the leader of [`SHARD`] and then its followers.
+fn nodes<const N: usize>() -> (Cluster, [usize; N]) {
+    let mut cluster = Cluster::new(1, N as u64);
     cluster.nodes[0].inputs.push_back(Input::Transact {
         shard: ShardId::DEFINITIONS,
         transaction: fixtures::bootstrap_rows(CLUSTER_VERSION, SHARDS),
@@ -20,7 +24,7 @@ fn three() -> (Cluster, [usize; 3]) {
     });
     cluster.run(4_000);
     let first = leader(&cluster);
-    (cluster, [0, 1, 2].map(|next| (first + next) % 3))
+    (cluster, std::array::from_fn(|next| (first + next) % N))
 }
 
 fn leader(cluster: &Cluster) -> usize {
@@ -312,4 +316,40 @@ fn repeated_reports_of_one_install_do_not_keep_a_transfer_alive() {
         lane.send_transfers(now);
         assert_eq!(lane.transfers.is_active(SHARD), second < 5);
     }
+}
+
+#[test]
+fn receiver_that_does_not_respond_lets_other_replicas_have_their_transfers() {
+    let (mut cluster, [first, _, _, small, also_small]) = nodes();
+    for at in [small, also_small] {
+        cluster.nodes[at].disk.set_bytes_limit(600_000);
+    }
+    cluster.publish(first, 400);
+    let lane = cluster.nodes[first].lane.as_mut().expect("it runs");
+    // No message is delivered from here on, so each transfer times out.
+    let receivers = [1, 2, 3].map(|minutes| {
+        let now = cluster.now.plus_millis(minutes * 60_000);
+        lane.send_transfers(now);
+        lane.begin_transfer(SHARD, now);
+        lane.transfers.receiver(SHARD).expect("a transfer").0
+    });
+    assert_ne!(receivers[0], receivers[1]);
+    assert_eq!(receivers[0], receivers[2]);
+}
+
+#[test]
+fn disk_report_that_arrives_after_its_node_has_died_is_forgotten() {
+    let (mut cluster, [first, _, small]) = three();
+    cluster.nodes[small].disk.set_bytes_limit(600_000);
+    cluster.publish(first, 400);
+    let dead = cluster.nodes[small].id;
+    let report = cluster.lane(first).disks.report_of(dead).cloned();
+    assert!(cluster.lane(first).disks.is_full(dead));
+    cluster.crash(small);
+    cluster.run(100);
+    let lane = cluster.nodes[first].lane.as_mut().expect("it runs");
+    lane.disks.update(dead, report);
+    cluster.run(8_000);
+    assert!(!cluster.lane(first).disks.is_full(dead));
+    assert_eq!(cluster.lane(first).transfers.receiver(SHARD), None);
 }
