@@ -59,31 +59,6 @@ impl Disks {
         self.is_outdated |= was_full != self.is_full(node);
     }
 
-    /// Drops reports that arrived after their node's disconnection. Nothing would replace them.
-    fn forget_disconnected(&mut self, peers: &Peers) {
-        while let Some(node) = self.peers.keys().find(|it| !peers.is_connected(**it)) {
-            self.update(*node, None);
-        }
-    }
-
-    /// Handles the report of a cluster before version 3, which has only the space for publishes.
-    pub(super) fn update_from_old_report(
-        &mut self,
-        from: NodeId,
-        free_space: Option<u64>,
-        shards: u32,
-    ) {
-        let blocked = (1..=shards).filter(|_| free_space.is_none());
-        let report = DiskReport {
-            free_bytes: free_space,
-            dead_letters: u64::MAX,
-            sync_micros: u64::MAX,
-            blocked: blocked.map(ShardId).collect(),
-            ..DiskReport::default()
-        };
-        self.update(from, Some(report));
-    }
-
     pub(super) fn report_of(&self, peer: NodeId) -> Option<&DiskReport> {
         self.peers.get(&peer)
     }
@@ -135,7 +110,24 @@ impl Disks {
     }
 }
 
+/// Converts the report of a cluster before version 3, which has only the space for publishes.
+pub(super) fn from_old_report(free_space: Option<u64>, shards: u32) -> DiskReport {
+    let blocked = (1..=shards).filter(|_| free_space.is_none());
+    DiskReport {
+        free_bytes: free_space,
+        dead_letters: u64::MAX,
+        sync_micros: u64::MAX,
+        blocked: blocked.map(ShardId).collect(),
+        ..DiskReport::default()
+    }
+}
+
 impl<M: Machine, T: Copy> Lane<M, T> {
+    pub(super) fn receive_disk_report(&mut self, from: NodeId, report: DiskReport, now: Instant) {
+        self.peers.note_report(from, now);
+        self.disks.update(from, Some(report));
+    }
+
     pub(super) fn cluster_version(&self) -> u32 {
         members::version_in(self.rows[DEFINITIONS].machine())
     }
@@ -204,7 +196,6 @@ impl<M: Machine, T: Copy> Lane<M, T> {
 
     /// Decides which shards are blocked and which followers are paused, and reports to the others.
     pub(super) fn review_disks(&mut self, now: Instant) {
-        self.disks.forget_disconnected(&self.peers);
         self.disks.is_outdated = false;
         let is_full = self.store.log.space_for_publishes().is_none();
         self.disks

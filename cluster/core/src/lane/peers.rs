@@ -10,11 +10,18 @@ use crate::machine::Machine;
 use crate::members::RELAYS_SINCE;
 use crate::timing::DECLARE_DOWN_MILLIS;
 
+/// How long the disk and clock reports of an unconnected node are kept. A live node repeats them
+/// sooner.
+const UNCONNECTED_REPORT_MILLIS: u64 = 2_000;
+
 /// The nodes to which this node can send, directly or through a relay.
 #[derive(Debug, Default)]
 pub(super) struct Peers {
     connected: BTreeSet<NodeId>,
     disconnected_at: BTreeMap<NodeId, Instant>,
+    /// When unconnected nodes last reported their disk or clock. Such a report either precedes the
+    /// connection, or was in flight when the node died.
+    reported_at: BTreeMap<NodeId, Instant>,
     /// The time of the lane's first step. A node that never connected counts as absent since then.
     started_at: Option<Instant>,
 }
@@ -28,6 +35,23 @@ impl Peers {
     fn connect(&mut self, node: NodeId) {
         self.connected.insert(node);
         self.disconnected_at.remove(&node);
+        self.reported_at.remove(&node);
+    }
+
+    /// Records that a node has reported its disk or its clock.
+    pub(super) fn note_report(&mut self, node: NodeId, now: Instant) {
+        if !self.is_connected(node) {
+            self.reported_at.insert(node, now);
+        }
+    }
+
+    /// Removes and returns a node whose reports have expired.
+    fn take_expired_reporter(&mut self, now: Instant) -> Option<NodeId> {
+        let mut reports = self.reported_at.iter();
+        let (&node, _) =
+            reports.find(|(_, at)| at.plus_millis(UNCONNECTED_REPORT_MILLIS) <= now)?;
+        self.reported_at.remove(&node);
+        Some(node)
     }
 
     fn disconnect(&mut self, node: NodeId, now: Instant) {
@@ -172,10 +196,22 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         self.routes.repeat_post_report(node);
     }
 
-    fn disconnected(&mut self, node: NodeId, now: Instant) {
-        self.peers.disconnect(node, now);
+    /// Drops the reports that arrived after their node's disconnection.
+    pub(super) fn expire_reports(&mut self, now: Instant) {
+        while let Some(node) = self.peers.take_expired_reporter(now) {
+            self.forget_reports(node);
+            self.transfers.disconnected(node);
+        }
+    }
+
+    fn forget_reports(&mut self, node: NodeId) {
         self.disks.update(node, None);
         self.clock.forget(node);
+    }
+
+    fn disconnected(&mut self, node: NodeId, now: Instant) {
+        self.peers.disconnect(node, now);
+        self.forget_reports(node);
         self.forget_messages_in_flight(node);
         let relay = self.store.mail.relays.get(&node);
         if relay.is_none_or(|route| !route.is_working) {
@@ -202,5 +238,22 @@ mod tests {
         assert_absent_since(&peers, Some(at(20)), 20);
         peers.disconnect(node, at(30));
         assert_absent_since(&peers, Some(at(20)), 30);
+    }
+
+    #[test]
+    fn report_expires_only_if_its_node_stays_unconnected_and_silent() {
+        let at = |millis| Instant(0).plus_millis(millis);
+        let [dead, connecting, connected, repeating] = [2, 3, 4, 5].map(NodeId);
+        let mut peers = Peers::default();
+        peers.connect(connected);
+        for node in [dead, connecting, connected, repeating] {
+            peers.note_report(node, at(0));
+        }
+        peers.connect(connecting);
+        peers.note_report(repeating, at(1_000));
+        let expiry = UNCONNECTED_REPORT_MILLIS;
+        assert_eq!(peers.take_expired_reporter(at(expiry - 1)), None);
+        assert_eq!(peers.take_expired_reporter(at(expiry)), Some(dead));
+        assert_eq!(peers.take_expired_reporter(at(expiry)), None);
     }
 }

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::repair::is_repair;
 use super::routes::{Arrival, Delivery};
 use super::run::transaction_result;
-use super::{Lane, queue_at, rows_at};
+use super::{Lane, disks, queue_at, rows_at};
 use crate::ids::{Incarnation, Instant, NodeId, Now, ShardId, Term};
 use crate::inbox::Outputs;
 use crate::machine::Machine;
@@ -116,11 +116,10 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 return;
             }
             PeerMessage::FreeSpace { bytes } => {
-                return self
-                    .disks
-                    .update_from_old_report(from, bytes, self.options.shards);
+                let report = disks::from_old_report(bytes, self.options.shards);
+                return self.receive_disk_report(from, report, now.mono);
             }
-            PeerMessage::Disk(report) => return self.disks.update(from, Some(report)),
+            PeerMessage::Disk(report) => return self.receive_disk_report(from, report, now.mono),
             PeerMessage::LeaseRequest { stamp, known } => {
                 return self.definitions_lease.receive_request(from, stamp, known);
             }

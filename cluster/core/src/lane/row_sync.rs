@@ -595,6 +595,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             }
             PeerMessage::Keepalive { version, shown } => {
                 self.clock.note_reading(from, shown, at);
+                self.peers.note_report(from, now.mono);
                 // The sender need not be a peer yet, because its link can connect before ours.
                 self.row_sync.peer_versions.insert(from, version);
             }

@@ -154,6 +154,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             return;
         };
         self.peers.note_start(now.mono);
+        self.expire_reports(now.mono);
         self.review_disks(now.mono);
         self.tick_routes(now.mono);
         self.record_commits(now.mono);

@@ -4,7 +4,7 @@
 //! Invariants:
 //! - During a transfer the checkpoint is retained, and so are all later entries, up to a limit.
 //! - Each shard has at most one transfer. A transfer without requests times out.
-//! - After a transfer has failed, the other replicas come first, so one receiver cannot block them.
+//! - The replicas of a shard take turns, so a slow or silent receiver cannot starve another.
 
 use std::collections::BTreeMap;
 
@@ -37,8 +37,8 @@ pub(super) struct Transfers {
     active: BTreeMap<ShardId, Sending>,
     /// When nodes without disk space are next offered a shard's checkpoint.
     delays: BTreeMap<(ShardId, NodeId), Instant>,
-    /// The receiver of each shard's last transfer, if that transfer failed.
-    failed: BTreeMap<ShardId, ReplicaId>,
+    /// The receiver of each shard's last transfer.
+    last_receivers: BTreeMap<ShardId, ReplicaId>,
 }
 
 impl Transfers {
@@ -111,7 +111,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let Some((to, applied)) = self.next_receiver(shard, now) else {
             return;
         };
-        self.transfers.failed.remove(&shard);
+        self.transfers.last_receivers.insert(shard, to);
         let is_full = self.disks.is_full(to.node());
         // A replica without disk space needs a recent checkpoint, from which it learns which
         // messages it can delete.
@@ -161,9 +161,9 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             (is_stopped || is_wanted) && delays.get(&(shard, to.node())).is_none_or(|at| *at <= now)
         };
         let members = consensus.members();
-        let failed = self.transfers.failed.get(&shard);
-        let after_failed = members.all().skip_while(|it| Some(it) != failed).skip(1);
-        let mut others = after_failed
+        let last = self.transfers.last_receivers.get(&shard);
+        let after_last = members.all().skip_while(|it| Some(it) != last).skip(1);
+        let mut others = after_last
             .chain(members.all())
             .filter(|it| *it != consensus.replica());
         Some((others.find(needs_one)?, applied))
@@ -197,7 +197,6 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let kept_max = self.options.limits.transfer_entry_bytes;
         let kept_max = kept_max.max(4 * durable.map_or(0, |it| it.bytes));
         if kept_bytes > kept_max || !serves || silent {
-            self.transfers.failed.insert(shard, to);
             self.end_transfer(shard);
             return;
         }

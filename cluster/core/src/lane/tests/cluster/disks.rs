@@ -6,6 +6,7 @@ use crate::lane::ShardHealth;
 use crate::lane::tests::double::SHARE;
 use crate::members::recovery::{Diagnosis, diagnose};
 use crate::members::{CLUSTER_VERSION, fixtures};
+use crate::peer_message::PeerMessage;
 
 const SHARD: ShardId = ShardId(1);
 const BODY_BYTES: u32 = 2_000;
@@ -347,8 +348,16 @@ fn disk_report_that_arrives_after_its_node_has_died_is_forgotten() {
     assert!(cluster.lane(first).disks.is_full(dead));
     cluster.crash(small);
     cluster.run(100);
+    let now = cluster.now(first);
     let lane = cluster.nodes[first].lane.as_mut().expect("it runs");
-    lane.disks.update(dead, report);
+    let (shard, report) = (
+        ShardId::DEFINITIONS,
+        PeerMessage::Disk(report.expect("a report")),
+    );
+    lane.receive_shard_message(dead, shard, report, now, &mut Outputs::default());
+    // So far, the node could also be about to reconnect.
+    cluster.run(1_000);
+    assert!(cluster.lane(first).disks.is_full(dead));
     cluster.run(8_000);
     assert!(!cluster.lane(first).disks.is_full(dead));
     assert_eq!(cluster.lane(first).transfers.receiver(SHARD), None);
