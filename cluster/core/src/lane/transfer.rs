@@ -4,7 +4,7 @@
 //! Invariants:
 //! - During a transfer the checkpoint is retained, and so are all later entries, up to a limit.
 //! - Each shard has at most one transfer. A transfer without requests times out.
-//! - The replicas of a shard take turns, so a slow or silent receiver cannot starve another.
+//! - When a transfer ends, the shard's other replicas come before its receiver.
 
 use std::collections::BTreeMap;
 

@@ -21,8 +21,8 @@ use crate::{http, refusals, system};
 const FIRST: usize = 3;
 const LOADED: usize = 2;
 const QUEUES: usize = 12;
-/// The time in which a health check must reach its expected status. A link can fail on a starved
-/// machine, and no safe stop then relies on it for 30 s after a restart.
+/// The time in which a health check must reach its expected status. A link can fail on an
+/// overloaded machine, and the quorum check then distrusts it for 30 s.
 const HEALTH_LIMIT: Duration = Duration::from_secs(60);
 pub(crate) const CRITICAL: &str = "/api/health/checks/node-is-quorum-critical";
 const READY: &str = "/api/health/checks/ready-to-serve-clients";
