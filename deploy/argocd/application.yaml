@@ -21,7 +21,7 @@ spec:
         replicas: 3
         image:
           repository: registry.example.com/team/warren
-          tag: 0.5.0
+          tag: 0.6.0
         auth:
           existingSecret: warren-auth
   destination:

@@ -81,7 +81,7 @@ pub const KINDS_FIRST: u8 = 240;
 ///
 /// A version's new log entries, rows and peer messages are written only once the cluster has that
 /// version, because only then can every member read them.
-pub const CLUSTER_VERSION: u32 = 5;
+pub const CLUSTER_VERSION: u32 = 6;
 
 /// The kinds of the cluster's rows. Numbers are never reused.
 pub(crate) mod kind {
