@@ -216,14 +216,25 @@ async fn authenticate_call(
             let who = administrator.audited.clone();
             let call = Call::new(broker.audit(), who, None, path, only_reads(path));
             // A change must still report its result if it revokes its own caller's credential.
-            let ends_on_revocation = only_reads(path) || path.ends_with("/Export");
+            let is_change = !only_reads(path);
+            let ends_on_revocation = !is_change || path.ends_with("/Export");
             if !STREAMED_REQUESTS.iter().any(|it| path.starts_with(it)) {
                 request = request.map(|body| open_calls::with_deadline(body, REQUEST_TIME));
             }
             request.extensions_mut().insert(administrator.clone());
             let response = call.run(next.run(request)).await;
             // A failed call has its status in the headers. A successful one has it in the trailers.
-            match Status::from_header_map(response.headers()) {
+            let status = Status::from_header_map(response.headers());
+            // Scripts take these errors of a repeated change for a success.
+            let is_done = |it: &Status| matches!(it.code(), Code::NotFound | Code::AlreadyExists);
+            if is_change
+                && status.as_ref().is_some_and(is_done)
+                && let Err(error) = broker.await_propagation().await
+            {
+                call.failed(&error);
+                return Status::from(error).into_http();
+            }
+            match status {
                 Some(status) if status.code() != Code::Ok => call.failed(status.message()),
                 _ => call.succeeded(),
             }

@@ -155,13 +155,20 @@ async fn handle(mut call: Call, incoming: axum::body::Body) -> Answer {
     if !route.is_health_check() && !accepts_json(&call.headers) {
         return Err(Error::bare(StatusCode::NOT_ACCEPTABLE));
     }
-    if route.method != Method::GET {
-        let configured = call.broker.config().limits.http_body_bytes;
-        let limit = (route.body_limit)(&call.broker).min(configured.unwrap_or(usize::MAX));
-        call.body = body::receive(incoming, limit).await?;
-        guard::confirm(&call).await?;
+    if route.method == Method::GET {
+        return (route.handler)(call).await;
     }
-    (route.handler)(call).await
+    let broker = Arc::clone(&call.broker);
+    let configured = broker.config().limits.http_body_bytes;
+    let limit = (route.body_limit)(&broker).min(configured.unwrap_or(usize::MAX));
+    call.body = body::receive(incoming, limit).await?;
+    guard::confirm(&call).await?;
+    let answer = (route.handler)(call).await;
+    // Callers take the 404 of a repeated deletion for a success.
+    if matches!(&answer, Err(error) if error.status() == StatusCode::NOT_FOUND) {
+        broker.await_propagation().await?;
+    }
+    answer
 }
 
 /// The decoded segments of a path, or `None` if it has an invalid escape.

@@ -1,6 +1,7 @@
 //! Identifiers of sessions, queues, messages, holders and requests.
 
 use warren_cluster_core::ids::NodeId;
+use warren_cluster_core::rows::Version;
 
 /// Identifies a client connection for the life of its node's process. The top 16 bits are the node.
 /// If all other bits are 0, the id stands for the node itself.
@@ -77,6 +78,14 @@ impl QueueId {
     /// The version of the row that created the queue.
     pub(crate) fn version(self) -> u64 {
         self.0 & !Self::LOCAL
+    }
+
+    /// The write to shard 0 without which other nodes cannot find the queue. It is 0 for a queue in
+    /// local definitions, which they look up on demand.
+    #[must_use]
+    pub fn replicated_at(self) -> Version {
+        let created = Version(self.version());
+        created.node().map_or(created, |_| Version(0))
     }
 
     /// Whether the queue lives in this node's unlogged shard.

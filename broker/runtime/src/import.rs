@@ -351,6 +351,11 @@ pub async fn commit(
         total: transactions.len(),
         listener,
     };
+    if transactions.is_empty() {
+        // Another import may have made the same changes a moment ago.
+        let propagated = broker.await_propagation().await;
+        return propagated.map(|()| true).map_err(|_| ImportError::Refused);
+    }
     let mut before: Option<(Unit, bool)> = None;
     for mut planned in transactions {
         let alone = must_run_alone(&planned);

@@ -101,16 +101,53 @@ pub enum Write {
 }
 
 /// Preconditions and writes that are applied atomically.
+///
+/// An empty transaction is not logged. Its result waits for the changes that this node has already
+/// applied, as if it had made them.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Transaction {
     pub preconditions: Vec<Precondition>,
     pub writes: Vec<Write>,
 }
 
+impl Transaction {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.preconditions.is_empty() && self.writes.is_empty()
+    }
+}
+
+/// The versions up to which no node can route without a change (rule 10). They lag behind the
+/// truth, and an empty [`Transaction`] waits for a newer change.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Propagated {
+    pub definitions: Version,
+    /// The version of this node's unlogged rows.
+    pub local: Version,
+}
+
+impl Propagated {
+    /// The state of a node that has no peers to wait for.
+    pub const ALL: Self = Self {
+        definitions: Version(u64::MAX),
+        local: Version(u64::MAX),
+    };
+
+    /// Whether this write to shard 0 or to this node's unlogged rows has propagated.
+    #[inline]
+    #[must_use]
+    pub fn includes(self, write: Version) -> bool {
+        match write.node() {
+            None => write <= self.definitions,
+            Some(_) => write <= self.local,
+        }
+    }
+}
+
 /// The result of a transaction.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Committed {
-    /// The transaction was applied. Its writes have consecutive versions from `first`.
+    /// The transaction was applied. Its writes have consecutive versions from `first`. For an
+    /// empty transaction, that is the version for which it has waited.
     Yes { first: Version },
     /// The first precondition that failed, and that row's version if it exists.
     Conflict { row: RowKey, found: Option<Version> },

@@ -52,7 +52,9 @@ impl Session {
             }
             Effect::ConsumerTimeout { number, .. } => self.gets_timed_out(number),
             Effect::Settled { token, .. } => {
-                self.with_channel(token, cx, |channel, conn, _| channel.settled(token, conn));
+                self.with_channel(token, cx, |channel, conn, cx| {
+                    channel.settled(token, conn, cx)
+                });
             }
             Effect::Reply { token, .. } => {
                 self.with_channel(token, cx, |channel, conn, _| {
@@ -127,7 +129,7 @@ impl Session {
                         self.conn.await_publishes(number);
                     }
                 }
-                Some(Wait::Commit { .. }) => match channel.commit_progress(&mut self.conn) {
+                Some(Wait::Commit { .. }) => match channel.commit_progress(&mut self.conn, cx) {
                     Ok(()) => {
                         if channel.wait.is_some() {
                             self.conn.await_publishes(number);

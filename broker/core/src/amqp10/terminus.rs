@@ -3,8 +3,8 @@
 use std::borrow::Cow;
 
 use warren_cluster_core::broken;
-use warren_protocol::FieldTable;
 use warren_protocol::amqp10::{Source, Target, condition};
+use warren_protocol::{FieldTable, ReplyCode};
 
 use super::Amqp10Session;
 use super::address::{self, Address};
@@ -180,14 +180,16 @@ impl Amqp10Session {
         durability: Option<u32>,
         cx: &mut StepContext<'_, '_>,
     ) -> Result<(), Stop> {
-        if cx.vhost(&self.client.endpoint, b"")?.queue(name).is_none() {
-            self.run_once(
-                0,
-                declaration(name, durability > Some(0), FieldTable::new()),
-                cx,
-            )?;
-        }
-        Ok(())
+        let operation = match cx.vhost(&self.client.endpoint, b"")?.queue(name) {
+            Some(queue) => {
+                // A concurrent client may have declared the queue with other properties.
+                let results = &mut self.setup.get_or_insert_default().results;
+                results.retain(|it| !matches!(it, Err(it) if it.code != ReplyCode::InternalError));
+                Operation::AwaitRows(queue.id().replicated_at())
+            }
+            None => declaration(name, durability > Some(0), FieldTable::new()),
+        };
+        self.run_once(0, operation, cx).map(drop)
     }
 
     fn create_own_queue(

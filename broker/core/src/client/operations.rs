@@ -179,6 +179,7 @@ impl<P> Client<P> {
             random: self.endpoint.random.next_u64(),
             shards: cx.env.shards,
             home: cx.env.home,
+            propagated: cx.env.propagated,
         }
     }
 }

@@ -1,6 +1,7 @@
 //! The time, the topology and the output queue that an endpoint uses during one step.
 
 use warren_cluster_core::ids::{Instant, NodeId};
+use warren_cluster_core::rows::Propagated;
 
 use crate::definitions::shard_choice::QueueShards;
 use crate::dispatch::reply_address::ReplyAddress;
@@ -18,6 +19,7 @@ pub struct Env<'a> {
     pub home: NodeIncarnation,
     /// The end of the lease on this topology. After it, publishes wait (rule 10).
     pub definitions_valid_until: Instant,
+    pub propagated: Propagated,
 }
 
 /// Finds direct reply-to consumers and reachable nodes.

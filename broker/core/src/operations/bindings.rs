@@ -8,7 +8,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use warren_cluster_core::rows::{Precondition, Transaction, Write};
+use warren_cluster_core::rows::{Precondition, Transaction, Version, Write};
 use warren_protocol::ReplyCode;
 
 use super::removal::Removal;
@@ -56,6 +56,16 @@ impl Ends<'_> {
         }
     }
 
+    /// The write since which a binding with this version routes. A binding can be older than a
+    /// transient exchange that was declared again. The versions of local rows are the highest.
+    fn complete_at(&self, binding: Version) -> Version {
+        let destination = match self.destination {
+            Destination::Queue(_) => binding,
+            Destination::Exchange(exchange) => exchange.version,
+        };
+        binding.max(destination).max(self.source.version)
+    }
+
     /// The store of the binding's row, and the rows of that store that must still exist.
     fn preconditions(&self, vhost: &Vhost) -> (RowStore, Vec<Precondition>) {
         let destination = match self.destination {
@@ -82,7 +92,14 @@ impl Step<'_, '_> {
             // The earlier bind that created this binding may not have rewritten the source's row
             // yet.
             let must_keep = is_auto_delete && ends.source.version < binding.version;
-            let stage = must_keep.then(|| self.keep_source(bind)).flatten();
+            let complete_at = ends.complete_at(binding.version);
+            if !must_keep {
+                return Ok(self.found(complete_at, Answer::Done));
+            }
+            let stage = match self.awaits(complete_at) {
+                true => Some(Stage::Binding),
+                false => self.keep_source(bind),
+            };
             return Ok(stage.map_or(Next::Done(Answer::Done), Next::Wait));
         }
         let (store, preconditions) = ends.preconditions(vhost);
@@ -152,16 +169,17 @@ impl Step<'_, '_> {
         let imported_row = (key.arguments != bind.arguments).then(|| key.encode());
         let topology = self.context.topology;
         let Some(vhost) = topology.vhost(&self.actor.vhost) else {
-            return Ok(Next::Done(Answer::Done));
+            return Ok(self.found_missing(RowStore::Replicated, Answer::Done));
         };
+        let is_queue = bind.destination_kind == DestinationKind::Queue;
+        let queue = is_queue.then(|| vhost.queue(&names.destination)).flatten();
         let imported_row = imported_row.filter(|it| *it != row);
         let mut imported = imported_row.and_then(|it| vhost.binding(&it));
         let Some(binding) = vhost.binding(&row).or_else(|| imported.take()) else {
-            return Ok(Next::Done(Answer::Done));
+            let store = queue.map_or(RowStore::Replicated, |it| it.store);
+            return Ok(self.found_missing(store, Answer::Done));
         };
-        if bind.destination_kind == DestinationKind::Queue
-            && let Some(queue) = vhost.queue(&names.destination)
-        {
+        if let Some(queue) = queue {
             self.check_owner(queue)?;
         }
         let mut removal = Removal::new(topology);

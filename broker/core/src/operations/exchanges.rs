@@ -25,8 +25,8 @@ impl Step<'_, '_> {
         if declare.passive {
             self.check_not_default(&name)?;
             self.require_any(Resource::Exchange(&name))?;
-            self.vhost()?.require_exchange(&name)?;
-            return Ok(Next::Done(Answer::Done));
+            let version = self.vhost()?.require_exchange(&name)?.version;
+            return Ok(self.found(version, Answer::Done));
         }
         let Some(kind) = ExchangeKind::from_name(&declare.kind) else {
             let kind = String::from_utf8_lossy(&declare.kind);
@@ -43,11 +43,12 @@ impl Step<'_, '_> {
         let vhost = self.vhost()?;
         if let Some(exchange) = vhost.exchange(&name) {
             equivalence::check_exchange(&self.actor.vhost, &exchange.row, &wanted)?;
+            let version = exchange.version;
             // The exchange is about to be auto-deleted, but this client may want to bind to it.
             if vhost.is_unbound(exchange) && self.keep_exchange(&name) {
                 return Ok(Next::Wait(Stage::Writing(Answer::Done)));
             }
-            return Ok(Next::Done(Answer::Done));
+            return Ok(self.found(version, Answer::Done));
         }
         if name.starts_with(b"amq.") {
             return Err(arguments::reserved("exchange", &name));
@@ -117,11 +118,9 @@ impl Step<'_, '_> {
         }
         self.require(Access::Configure, Resource::Exchange(&name))?;
         let topology = self.context.topology;
-        let Some(vhost) = topology.vhost(&self.actor.vhost) else {
-            return Ok(Next::Done(Answer::Done));
-        };
-        let Some(exchange) = vhost.exchange(&name) else {
-            return Ok(Next::Done(Answer::Done));
+        let vhost = topology.vhost(&self.actor.vhost);
+        let Some((vhost, exchange)) = vhost.and_then(|it| Some((it, it.exchange(&name)?))) else {
+            return Ok(self.found_missing(RowStore::Replicated, Answer::Done));
         };
         if if_unused && vhost.is_source(&name) {
             let what = resource("exchange", &name, &self.actor.vhost);

@@ -5,6 +5,9 @@
 //! without blocking. Each transaction has the state that its step saw as its precondition. A lost
 //! race is therefore a conflict, and the operation is retried on the newer topology.
 //!
+//! An operation that finds its work already done still waits until all nodes have that work
+//! (`propagation.rs`).
+//!
 //! [`crate::dispatch::reconcile`] creates and drops queues in their shards, based on the rows.
 
 mod bindings;
@@ -21,6 +24,7 @@ pub mod orphans;
 pub mod parameters;
 mod permissions;
 pub mod policies;
+mod propagation;
 mod queues;
 mod removal;
 mod request;
@@ -32,7 +36,7 @@ pub mod vhosts;
 #[cfg(test)]
 mod tests;
 
-use warren_cluster_core::rows::{Committed, Precondition};
+use warren_cluster_core::rows::{Committed, Precondition, Propagated};
 use warren_protocol::ReplyCode;
 
 use self::permissions::{Decided, Undecided};
@@ -59,6 +63,7 @@ pub struct OperationContext<'a> {
     /// The queue shards of the cluster.
     pub shards: &'a dyn QueueShards,
     pub home: NodeIncarnation,
+    pub propagated: Propagated,
 }
 
 /// The result of one step of an operation.
@@ -95,6 +100,8 @@ enum Stage {
     Authorizing { random: u64 },
     /// The commit of a new object's rows. After a conflict, the operation restarts.
     Writing(Answer),
+    /// The other nodes, which may lack an earlier change that the result relies on.
+    Propagating(Result<Answer, Exception>),
     /// The commit of a binding to an auto-delete exchange.
     Binding,
     /// The commit that rewrites the auto-delete exchange's row. A conflicting rewrite has the same
@@ -183,6 +190,7 @@ impl Control {
                 Stage::Writing(answer) | Stage::Removing(answer),
                 Response::Committed(Committed::Yes { .. }),
             ) => Progress::Done(Ok(answer.clone())),
+            (Stage::Propagating(result), Response::Committed(_)) => Progress::Done(result.clone()),
             (Stage::Binding, Response::Committed(Committed::Yes { .. })) => {
                 self.keep_source(context, work)
             }
@@ -259,6 +267,7 @@ impl Control {
             Operation::CreateSuperStream(wanted) => step.create_super_stream(wanted),
             Operation::DeclareMqttStores => step.declare_mqtt_stores(),
             Operation::FenceQueue(id) => Ok(step.fence_queue(*id)),
+            Operation::AwaitRows(version) => Ok(step.found(*version, Answer::Done)),
         };
         if let Some(inquiry) = step.undecided.take().filter(|_| next.is_err()) {
             work.items.truncate(earlier);
@@ -269,6 +278,7 @@ impl Control {
                 shard, transaction, ..
             } = item
                 && *shard == RowStore::Replicated.shard()
+                && !transaction.writes.is_empty()
             {
                 transaction.preconditions.extend(self.guard.clone());
             }
@@ -342,12 +352,13 @@ impl Control {
                 };
                 Ok(Next::Wait(stage))
             }
-            Stage::Counting { name, .. } => step.counted(name, &reply),
+            Stage::Counting { queue, name } => step.counted(*queue, name, &reply),
             Stage::Closing { queue } => step.closed(*queue, &self.operation, &reply),
             Stage::AwaitingLeader => step.answered(&self.operation, reply),
             Stage::Recalling => Ok(Next::Done(Answer::Done)),
             Stage::Authorizing { .. }
             | Stage::Writing(_)
+            | Stage::Propagating(_)
             | Stage::Binding
             | Stage::Keeping
             | Stage::Removing(_)

@@ -233,18 +233,25 @@ impl Step<'_, '_> {
         })
     }
 
-    pub(super) fn counted(&mut self, name: &[u8], reply: &Reply) -> Result<Next, Exception> {
-        match *reply {
-            Reply::Counts {
-                ready, consumers, ..
-            } => Ok(Next::Done(Answer::QueueDeclared {
-                name: name.to_vec(),
-                ready,
-                consumers,
-            })),
+    pub(super) fn counted(
+        &mut self,
+        queue: QueueId,
+        name: &[u8],
+        reply: &Reply,
+    ) -> Result<Next, Exception> {
+        let Reply::Counts {
+            ready, consumers, ..
+        } = *reply
+        else {
             // The queue was deleted meanwhile.
-            _ => Err(Exception::no_such("queue", name, &self.actor.vhost)),
-        }
+            return Err(Exception::no_such("queue", name, &self.actor.vhost));
+        };
+        let answer = Answer::QueueDeclared {
+            name: name.to_vec(),
+            ready,
+            consumers,
+        };
+        Ok(self.found(queue.replicated_at(), answer))
     }
 
     pub(super) fn delete_queue(
@@ -256,7 +263,7 @@ impl Step<'_, '_> {
         let name = strip_line_breaks(name);
         self.require(Access::Configure, Resource::Queue(&name))?;
         let Some(queue) = self.vhost()?.queue(&name).cloned() else {
-            return Ok(Next::Done(Answer::QueueMissing));
+            return Ok(self.found_missing(RowStore::Replicated, Answer::QueueMissing));
         };
         self.check_owner(&queue)?;
         if queue.is_own() {
@@ -337,7 +344,7 @@ impl Step<'_, '_> {
         let answer = Answer::QueueDeleted { messages };
         let topology = self.context.topology;
         let Some(queue) = topology.queue(queue) else {
-            return Next::Done(answer);
+            return self.found_missing(RowStore::Replicated, answer);
         };
         let mut removal = Removal::new(topology);
         removal.queue(queue);

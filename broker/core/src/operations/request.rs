@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use warren_cluster_core::rows::Committed;
+use warren_cluster_core::rows::{Committed, Version};
 
 use super::super_streams::SuperStream;
 use crate::auth::external::Decision;
@@ -70,6 +70,9 @@ pub enum Operation {
     DeclareMqttStores,
     /// Rewrites a queue's row, so that the operations that its earlier version guards fail.
     FenceQueue(QueueId),
+    /// Waits until the write with this version has propagated. It is for a request that needs no
+    /// other operation, because the session has found its work already done.
+    AwaitRows(Version),
 }
 
 impl Operation {
@@ -100,6 +103,7 @@ impl Operation {
             | Self::DeclareExchange(_)
             | Self::DeclareMqttStores
             | Self::FenceQueue(_)
+            | Self::AwaitRows(_)
             | Self::ListMessages { .. }
             | Self::StreamRequest { .. } => {
                 return None;

@@ -194,7 +194,12 @@ impl Step<'_, '_> {
         }
         let vhost = self.vhost()?;
         if wanted.conflicts(vhost) {
-            return Err(refusal("its exchange or a partition exists".to_owned()));
+            // Clients take this error for a success, and start to publish.
+            let exists = refusal("its exchange or a partition exists".to_owned());
+            return match self.awaits(self.context.topology.version(RowStore::Replicated)) {
+                true => Ok(Next::Wait(Stage::Propagating(Err(exists)))),
+                false => Err(exists),
+            };
         }
         let new = NewObjects {
             queues: wanted.partitions.len(),

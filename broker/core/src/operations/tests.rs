@@ -166,6 +166,7 @@ fn context(topology: &Topology, random: u64) -> OperationContext<'_> {
         random,
         shards: &4,
         home,
+        propagated: Propagated::ALL,
     }
 }
 

@@ -21,7 +21,7 @@ use crate::shard::queue::options::UndeliveredMark;
 use super::Shard;
 use super::backup::Leaving;
 use super::command::broadcast::{BROADCAST_QUEUES, fits_step};
-use super::command::id_runs::CountedRuns;
+use super::command::id_runs::{CountedRuns, Runs};
 use super::command::{self, Bounds, Command, Create, Purge, Queues};
 use super::effect::{DeathReason, Effect};
 use super::mqtt::Logged;
@@ -89,6 +89,7 @@ impl Shard {
                     if_next,
                 } => self.apply_close(queue, (unused, if_next), meta.time, context),
                 Command::Settle { queue, runs } => self.settle(queue, runs.iter(), context),
+                Command::Supersede { queue, runs } => self.supersede(queue, runs, context),
                 Command::Return { queue, runs } => self.count_returns(queue, runs, context),
                 Command::Annotate(annotation) => self.annotate(&annotation, context),
                 Command::Purge(purge) => self.purge(&purge, context),
@@ -133,6 +134,14 @@ impl Shard {
             self.enqueue_as_dead(queue, body, (DeathReason::MaxLength, meta.time), context);
         }
         Ok(())
+    }
+
+    #[cold]
+    fn supersede(&mut self, id: QueueId, runs: Runs<'_>, context: &mut Context<'_, Effect>) {
+        if let Some(slot) = self.slots.get_mut(id) {
+            self.saving.before_header(&mut slot.queue, context);
+            runs.iter().for_each(|ids| slot.queue.supersede(ids));
+        }
     }
 
     fn reach_barrier(&self, session: SessionId, token: Token, context: &mut Context<'_, Effect>) {

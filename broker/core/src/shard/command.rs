@@ -48,6 +48,10 @@ pub(super) const BACKUP: u8 = 19;
 const REJECT_NEXT_PUBLISH: u8 = 20;
 pub(super) const MQTT: u8 = 28;
 const ANNOTATE: u8 = 29;
+const SUPERSEDE: u8 = 30;
+
+/// The first cluster version whose nodes can apply [`Command::Supersede`].
+pub(crate) const SUPERSEDE_SINCE: u32 = 6;
 
 const TTL: u8 = 1;
 const DEAD_LETTER: u8 = 2;
@@ -205,6 +209,11 @@ pub enum Command<'a> {
     },
     /// Removes these messages.
     Settle {
+        queue: QueueId,
+        runs: Runs<'a>,
+    },
+    /// Lets a deduplicating queue accept these messages' values again, while they are still queued.
+    Supersede {
         queue: QueueId,
         runs: Runs<'a>,
     },
@@ -488,6 +497,11 @@ pub(crate) fn encode_settle(out: &mut BytesMut, queue: QueueId, runs: &[(u64, u6
     encode_runs(out, runs);
 }
 
+pub(crate) fn encode_supersede(out: &mut BytesMut, queue: QueueId, runs: &[(u64, u64)]) {
+    put_head(out, SUPERSEDE, queue);
+    encode_runs(out, runs);
+}
+
 /// Appends a return command. Each run has its first id, last id and number of failed deliveries.
 /// The runs must ascend.
 pub(crate) fn encode_return(out: &mut BytesMut, queue: QueueId, runs: &[(u64, u64, u16)]) {
@@ -611,6 +625,10 @@ pub(crate) fn decode<'a>(reader: &mut Reader<'a>) -> Result<Command<'a>, Malform
             if_next: MessageId(reader.u64()?),
         },
         SETTLE => Command::Settle {
+            queue: QueueId(reader.u64()?),
+            runs: Runs::decode(reader)?,
+        },
+        SUPERSEDE => Command::Supersede {
             queue: QueueId(reader.u64()?),
             runs: Runs::decode(reader)?,
         },

@@ -50,6 +50,7 @@ pub(super) enum Stage {
     Queue,
     Binding,
     ReplyQueue,
+    Propagation,
 }
 
 impl StompSession {
@@ -107,6 +108,10 @@ impl StompSession {
                 let has_settings = !queue.arguments.is_empty() || queue.exclusive;
                 if has_settings || self.lacks_queue(name, cx) {
                     return self.declare(Stage::Queue, queue, cx);
+                }
+                let vhost = cx.vhost(&self.client.endpoint, name)?;
+                if let Some(version) = vhost.queue(name).map(|it| it.id().replicated_at()) {
+                    self.run(Stage::Propagation, Operation::AwaitRows(version), cx)?;
                 }
                 Ok(queue.name)
             }

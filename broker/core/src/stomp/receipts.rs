@@ -10,6 +10,7 @@ use warren_protocol::stomp::{Head, HeadWriter};
 
 use super::error::Error;
 use super::{StompSession, Wait};
+use crate::client::Lifecycle as _;
 use crate::endpoint::context::StepContext;
 use crate::endpoint::producer::confirms::{Confirm, ConfirmTracker};
 use crate::exception::Exception;
@@ -96,6 +97,8 @@ impl StompSession {
             let id = self.receipts.take(seq);
             if confirm == Confirm::Refused {
                 self.client.endpoint.count_not_stored(1);
+                // A full destination must not use up the delivery limit of messages that wait for it.
+                self.requeue_all(cx);
                 let detail = "the message was not stored, because a queue is full or unavailable";
                 let error = Error::new("Message refused", detail).fatal();
                 self.write_error(&error, id.as_deref().map(|id| ("receipt-id", id)), cx);

@@ -19,6 +19,7 @@ use crate::client::Lifecycle as _;
 use crate::endpoint::consumer::unacked::Unacked;
 use crate::endpoint::context::StepContext;
 use crate::ids::Token;
+use crate::shard::command::SUPERSEDE_SINCE;
 use crate::shard::input::Verdict;
 
 /// The memory of a transaction or of one of its frames, without their text.
@@ -148,7 +149,18 @@ impl StompSession {
         transaction: &mut Transaction,
         cx: &mut StepContext<'_, '_>,
     ) -> Result<(), Stop> {
+        let is_first_try = transaction.acknowledges();
         self.take_deliveries(transaction)?;
+        if is_first_try
+            && !transaction.frames.is_empty()
+            && cx.env.topology.cluster_version() >= SUPERSEDE_SINCE
+        {
+            let (channel, endpoint) = (&mut self.channel, &mut self.client.endpoint);
+            for originals in endpoint.originals(&transaction.settles, cx) {
+                let seq = channel.confirms.issue();
+                channel.producer.supersede(&originals, seq, endpoint, cx);
+            }
+        }
         while let Some(raw) = transaction.frames.front() {
             pass(!self.is_stalled())?;
             if let Some(head) = Head::parse(raw, self.version)? {

@@ -7,7 +7,7 @@ use super::respond::{Request, Stop, code_of, pass, require};
 use super::{CHANNEL, StreamSession};
 use crate::auth::access::{Access, Resource};
 use crate::client::{Need, Started};
-use crate::definitions::ExchangeKind;
+use crate::definitions::{ExchangeKind, RowStore};
 use crate::endpoint::context::StepContext;
 use crate::endpoint::short;
 use crate::exception::Exception;
@@ -90,9 +90,22 @@ impl StreamSession {
         cx: &mut StepContext<'_, '_>,
     ) -> Result<(), Stop> {
         pass(self.client.may_start_request(&[], cx))?;
-        self.find_stream(stream, cx)
-            .ok_or(Stop::Refused(Code::NO_STREAM))?;
+        if self.find_stream(stream, cx).is_none() {
+            return self.report_missing(request, cx);
+        }
         self.begin_change(Change::new(request, vec![deletion(stream.as_bytes())]), cx)
+    }
+
+    /// Refuses a deletion once no other node has the object either.
+    fn report_missing(
+        &mut self,
+        request: Request,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<(), Stop> {
+        let version = cx.env.topology.version(RowStore::Replicated);
+        let mut change = Change::new(request, vec![Operation::AwaitRows(version)]);
+        change.success = Code::NO_STREAM;
+        self.begin_change(change, cx)
     }
 
     pub(super) fn create_super_stream(
@@ -138,7 +151,13 @@ impl StreamSession {
             name: name.into(),
             if_unused: false,
         }];
-        for Partition { stream, .. } in self.partitions(name, cx)? {
+        let partitions = match self.partitions(name, cx) {
+            Err(error) if code_of(&error) == Code::NO_STREAM => {
+                return self.report_missing(request, cx);
+            }
+            partitions => partitions?,
+        };
+        for Partition { stream, .. } in partitions {
             for access in [Access::Configure, Access::Write] {
                 let need = Need::Resource(access, Resource::Queue(&stream));
                 allowed = allowed.and_then(|()| self.client.recheck(need, cx));

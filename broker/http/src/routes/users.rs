@@ -166,10 +166,8 @@ async fn delete_many(call: Call) -> Answer {
     let fields = call.fields().await?;
     fields.require(&["users"])?;
     for name in fields.texts("users")?.unwrap_or_default() {
-        if call.topology().user(&name).is_some() {
-            let left = |topology: &Topology| users::delete(topology, &name);
-            call.delete(left).await?;
-        }
+        let left = |topology: &Topology| users::delete(topology, &name);
+        call.delete(left).await?;
     }
     answer::done()
 }

@@ -290,6 +290,7 @@ impl Broker {
     ) -> Env<'a> {
         Env {
             definitions_valid_until,
+            propagated: self.lane().propagated(),
             topology,
             replies: self,
             shards: self,

@@ -203,6 +203,16 @@ impl Broker {
         tokio::time::timeout(FRESH_WITHIN, waiting).await.is_ok()
     }
 
+    /// Waits until all nodes have the definitions that this node has now. A request that finds its
+    /// work already done calls this before it responds (rule 10).
+    pub async fn await_propagation(&self) -> Result<(), ChangeError> {
+        let version = self.topology().version(RowStore::Replicated);
+        if !self.lane().propagated().includes(version) {
+            self.commit_all(vec![Transaction::default()]).await?;
+        }
+        Ok(())
+    }
+
     /// Submits a transaction after the earlier ones. The future returns its outcome, or `None` if
     /// it would write an unreadable row or if the lane has refused it.
     pub fn commit(
@@ -276,7 +286,7 @@ impl Broker {
         loop {
             let transactions = left(&self.topology());
             if transactions.is_empty() {
-                return Ok(());
+                return self.await_propagation().await;
             }
             if !self.commit_all(transactions).await? && tries.next().is_none() {
                 return Err(ChangeError::Contended);
@@ -476,6 +486,7 @@ impl Broker {
             random: random(),
             shards: self,
             home: self.home(),
+            propagated: self.lane().propagated(),
         }
     }
 }

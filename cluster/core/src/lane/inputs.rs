@@ -36,7 +36,9 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                     transaction,
                     wait,
                 } => {
-                    if !self.transact(shard, &transaction, wait, now) {
+                    if transaction.is_empty() {
+                        self.await_applied_rows(shard, wait, now, outputs);
+                    } else if !self.transact(shard, &transaction, wait, now) {
                         outputs.committed.extend(wait.ticket().map(|it| (it, None)));
                     }
                 }

@@ -9,6 +9,8 @@
 //!   caught up. That does not apply to [`LOCAL_ROUTES`], for which a timeout is a failure.
 //! - A response waits only for its own entry. A node therefore reports its version immediately only
 //!   to the senders of the entries that it has applied, and to the others with a heartbeat.
+//! - A caller that finds its change already made waits in the same way, unless the change is known
+//!   to have propagated. It asks the other nodes for their versions, because it has sent no entry.
 //! - Changes that no response waits for are batched and sent by the next tick.
 //! - Data from a fenced incarnation is ignored.
 //! - Each node sends to every peer at least twice per second, so a paused node can be told from an
@@ -19,14 +21,14 @@ use std::collections::{BTreeMap, VecDeque};
 use super::definitions_lease::DefinitionsLease;
 use super::local_rows::receiver::RowReceiver;
 use super::local_rows::sender::RowSender;
-use super::{DEFINITIONS, LOCAL_ROWS, Lane, leases};
+use super::{DEFINITIONS, LOCAL_ROWS, Lane, leases, rows_at};
 use crate::consensus::Members;
 use crate::ids::{Incarnation, Instant, NodeId, Now, Seq, ShardId};
 use crate::inbox::Outputs;
 use crate::machine::Machine;
 use crate::members::GROUP_COMMIT_SINCE;
 use crate::peer_message::{Mail, PeerMessage, RowChunk};
-use crate::rows::{Change, Committed, Rows, Version};
+use crate::rows::{Change, Committed, Propagated, Rows, Version, WaitFor};
 use crate::timing::{KEEPALIVE_MILLIS, LEASE_EXPIRY_WAIT_MILLIS};
 
 /// The position of the held responses to changes of unlogged rows that must reach all routing nodes
@@ -64,6 +66,9 @@ pub(super) struct RowSync<T> {
     /// That version at the last tick, which has sent it to all peers.
     ticked_version: Version,
     last_tick: Instant,
+    propagated: Propagated,
+    /// The next version of the definitions to count as propagated, and when this node had it.
+    propagating: (Version, Instant),
 }
 
 /// A node that is reachable directly or through a relay.
@@ -75,6 +80,9 @@ struct Peer {
     keepalive_at: Instant,
     /// The newest version of the definitions that this node has sent to the peer without a delay.
     reported_version: Version,
+    /// The version of the definitions that the peer had at its last request. It may be waiting
+    /// until this node has that version too.
+    awaited_version: Version,
 }
 
 /// A transaction's result, and the version of the rows after its entry.
@@ -119,6 +127,8 @@ impl<T> RowSync<T> {
             announced_version: Version(0),
             ticked_version: Version(0),
             last_tick: Instant(0),
+            propagated: Propagated::default(),
+            propagating: (Version(0), Instant(0)),
         }
     }
 
@@ -191,6 +201,7 @@ impl<T> RowSync<T> {
             last_received_at: now,
             keepalive_at: now,
             reported_version: self.announced_version,
+            awaited_version: Version(0),
         };
         self.late.remove(&node);
         self.peers.insert(node, peer);
@@ -218,7 +229,8 @@ impl<T> RowSync<T> {
         mail: &mut Mail,
     ) {
         for (node, peer) in &mut self.peers {
-            if peer.reported_version < self.announced_version && waits(*node) {
+            let waits = || peer.reported_version < peer.awaited_version || waits(*node);
+            if peer.reported_version < self.announced_version && waits() {
                 peer.reported_version = self.announced_version;
                 mail.send(*node, ShardId::LOCAL_DEFINITIONS, keepalive);
             }
@@ -393,13 +405,12 @@ impl<T> RowSync<T> {
         at: usize,
         response: Response<T>,
         routers: Routers<'_>,
-        may_hold: bool,
         out: &mut Vec<(T, Option<Committed>)>,
     ) {
         let (ticket, version) = (response.ticket, response.version);
         let must_wait = !self.held[at].is_empty() || !self.is_everywhere(at, version, routers);
         match response.committed {
-            Some(committed @ Committed::Yes { .. }) if must_wait && may_hold => {
+            Some(committed @ Committed::Yes { .. }) if must_wait => {
                 let until = routers.now.plus_millis(WAIT_MILLIS_MAX[at]);
                 self.held[at].push_back(HeldResponse {
                     version,
@@ -408,7 +419,35 @@ impl<T> RowSync<T> {
                     until,
                 });
             }
-            committed => out.push((ticket, committed)),
+            committed => {
+                if !must_wait {
+                    self.note_propagated(at, version);
+                }
+                out.push((ticket, committed));
+            }
+        }
+    }
+
+    fn note_propagated(&mut self, at: usize, version: Version) {
+        let known = match at {
+            DEFINITIONS => &mut self.propagated.definitions,
+            LOCAL_ROUTES => &mut self.propagated.local,
+            // This wait ignores the nodes that have caused a timeout.
+            _ => return,
+        };
+        *known = version.max(*known);
+    }
+
+    /// Follows the changes for which no response waits on this node. It watches one version at a
+    /// time, because the newest one never propagates while changes continue.
+    fn track_propagation(&mut self, routers: Routers<'_>) {
+        if self.propagating.0 <= self.propagated.definitions {
+            self.propagating = (self.announced_version, routers.now);
+        }
+        let (version, since) = self.propagating;
+        let has_timed_out = since.plus_millis(WAIT_MILLIS_MAX[DEFINITIONS]) <= routers.now;
+        if has_timed_out || self.is_everywhere(DEFINITIONS, version, routers) {
+            self.note_propagated(DEFINITIONS, version);
         }
     }
 
@@ -435,6 +474,9 @@ impl<T> RowSync<T> {
                 }
                 if let Some(held) = self.held[at].pop_front() {
                     let succeeds = is_everywhere || at != LOCAL_ROUTES;
+                    if succeeds {
+                        self.note_propagated(at, version);
+                    }
                     out.push((held.ticket, succeeds.then_some(held.committed)));
                 }
             }
@@ -504,10 +546,48 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         if at != DEFINITIONS {
             self.row_sync.urgent_version = self.rows[LOCAL_ROWS].machine().version();
         }
-        let may_hold = self.lifecycle.is_running();
         for response in responses {
             let out = &mut outputs.committed;
-            self.row_sync.respond(at, response, routers, may_hold, out);
+            self.row_sync.respond(at, response, routers, out);
+        }
+    }
+
+    /// The changes that every routing node is known to have.
+    #[must_use]
+    pub fn propagated(&self) -> Propagated {
+        self.row_sync.propagated
+    }
+
+    /// Responds to an empty transaction once the other nodes have the rows that this node has now.
+    pub(super) fn await_applied_rows(
+        &mut self,
+        shard: ShardId,
+        wait: WaitFor<T>,
+        now: Now,
+        outputs: &mut Outputs<M::Effect, T>,
+    ) {
+        let Some(ticket) = wait.ticket() else {
+            return;
+        };
+        let Some(at) = rows_at(shard).filter(|_| self.lifecycle.is_running()) else {
+            return outputs.committed.push((ticket, None));
+        };
+        let version = self.rows[at].machine().version();
+        let response = Response {
+            ticket,
+            committed: Some(Committed::Yes { first: version }),
+            version,
+        };
+        let position = match wait {
+            WaitFor::Routers(_) if at == LOCAL_ROWS => LOCAL_ROUTES,
+            _ => at,
+        };
+        self.respond_when_everywhere(position, vec![response], now, outputs);
+        if at == DEFINITIONS {
+            let peers = self.row_sync.peers.keys().copied();
+            for node in peers.filter(|it| self.row_sync.version_of(*it) < version) {
+                self.row_fetches.request(node);
+            }
         }
     }
 
@@ -570,6 +650,12 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let announcement = announcement.as_ref().map(|it| (unlogged.shard(), it));
         self.row_sync
             .tick(&keepalive, announcement, now, &mut self.store.mail);
+        self.row_sync.track_propagation(Routers {
+            me: self.options.node,
+            members: self.rows[DEFINITIONS].consensus().members(),
+            lease: &self.definitions_lease,
+            now,
+        });
     }
 
     /// Handles a message that concerns a whole node. Such messages are addressed to the shard of
@@ -599,8 +685,8 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 // The sender need not be a peer yet, because its link can connect before ours.
                 self.row_sync.peer_versions.insert(from, version);
             }
-            PeerMessage::LeaseRequest { stamp, .. } => {
-                self.respond_to_request(from, stamp, now.mono);
+            PeerMessage::LeaseRequest { stamp, known } => {
+                self.respond_to_request(from, stamp, known, now.mono);
             }
             PeerMessage::DefinitionsLease { stamp, version, .. } => {
                 if let Some(sent) = leases::sent_at(stamp) {
@@ -632,12 +718,16 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         }
     }
 
-    /// Responds to another node's fetch of the unlogged rows, or to its lease renewal.
-    fn respond_to_request(&mut self, from: NodeId, stamp: u64, now: Instant) {
+    /// Responds to another node's fetch of the unlogged rows, or to its lease renewal. `known` is
+    /// that node's version of the definitions.
+    fn respond_to_request(&mut self, from: NodeId, stamp: u64, known: Version, now: Instant) {
         let version = self.rows[LOCAL_ROWS].machine().version();
         if leases::sent_at(stamp).is_none() {
             self.row_sync.urgent_version = version;
             self.definitions_lease.note_catch_up(from, now);
+            if let Some(peer) = self.row_sync.peers.get_mut(&from) {
+                peer.awaited_version = known;
+            }
         }
         let response = PeerMessage::DefinitionsLease {
             stamp,

@@ -11,6 +11,7 @@ use warren_cluster_core::lane::{self, Lane, ShardStatus};
 use warren_cluster_core::machine::Machine;
 use warren_cluster_core::members::all_shards;
 use warren_cluster_core::members::steps::is_settled;
+use warren_cluster_core::rows::Propagated;
 
 use crate::driver::disk::Files;
 use crate::driver::options::Options;
@@ -338,6 +339,12 @@ where
     #[must_use]
     pub fn definitions_valid_until(&self) -> Instant {
         self.shared().definitions_valid_until()
+    }
+
+    /// The changes that every routing node is known to have.
+    #[must_use]
+    pub fn propagated(&self) -> Propagated {
+        self.shared().propagated()
     }
 
     /// If the lane has not stepped for so long that other nodes may have declared this node down,

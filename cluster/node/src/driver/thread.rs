@@ -22,6 +22,7 @@ use warren_cluster_core::lane::{Lane, ShardStatus, WALL_CLOCK_GAIN_MILLIS};
 use warren_cluster_core::log::disk::{Completion, Op};
 use warren_cluster_core::machine::Machine;
 use warren_cluster_core::peer_message::TrafficClass;
+use warren_cluster_core::rows::{Propagated, Version};
 
 use crate::driver::deferred_step::DeferredStep;
 use crate::driver::disk::{Disk, Files};
@@ -67,6 +68,8 @@ pub(crate) struct Shared<M: Machine, T> {
     /// [`Lane::definitions_valid_until`] in microseconds. It is updated after the sink has received
     /// the definitions.
     definitions_valid_until: AtomicU64,
+    /// The fields of [`Lane::propagated`].
+    propagated: [AtomicU64; 2],
     /// The offset of the wall clock from the monotonic clock at the lane's last step
     /// ([`wall_ahead`]).
     wall_ahead: AtomicI64,
@@ -181,6 +184,7 @@ where
             quit: AtomicBool::new(false),
             is_loaded: AtomicBool::new(false),
             definitions_valid_until: AtomicU64::new(0),
+            propagated: Default::default(),
             wall_ahead: AtomicI64::new(0),
             paused_after: AtomicU64::new(u64::MAX),
             clock_off: AtomicI64::new(0),
@@ -372,6 +376,14 @@ where
         self.clock.while_awake(until, now.mono)
     }
 
+    pub(crate) fn propagated(&self) -> Propagated {
+        let [definitions, local] = self.propagated.each_ref();
+        Propagated {
+            definitions: Version(definitions.load(Ordering::Relaxed)),
+            local: Version(local.load(Ordering::Relaxed)),
+        }
+    }
+
     pub(crate) fn is_behind(&self) -> bool {
         // The clock is read last. Otherwise a lease that has just expired could look valid.
         let until = self.definitions_valid_until();
@@ -433,6 +445,10 @@ where
                 .taken(class, before - inputs.peer_bytes(class));
         }
         let handled = collected.saturating_sub(driver.inputs.len() as u64);
+        // This precedes the responses, so that a client that repeats its change does not wait.
+        let Propagated { definitions, local } = driver.lane.propagated();
+        self.propagated[0].store(definitions.0, Ordering::Relaxed);
+        self.propagated[1].store(local.0, Ordering::Relaxed);
         let disk_threads = driver.disk.as_ref().map(|disk| disk.queue(&mut driver.ops));
         if !driver.outputs.is_empty() {
             let mut mail = std::mem::take(&mut driver.outputs.mail);

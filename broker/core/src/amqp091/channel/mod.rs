@@ -109,7 +109,8 @@ pub(crate) enum Wait {
     Commit {
         /// The transaction's publishes are in the batches below this number.
         batches_end: u64,
-        barrier: SettleBarrier,
+        /// It is set once the settles are sent.
+        barrier: Option<SettleBarrier>,
         refused: bool,
     },
 }
@@ -343,8 +344,10 @@ impl Channel {
         conn.announce_channel_closed(number, self.consumers.active, cx);
         conn.count_undelivered(Some(number));
         let holders = conn.endpoint.holders.of_channel(number);
+        // A full destination must not use up the delivery limit of the messages that wait for it.
+        let failed = !self.is_commit_refused();
         conn.endpoint
-            .requeue_holders(&holders, self.sent(), true, cx);
+            .requeue_holders(&holders, self.sent(), failed, cx);
         self.consumers.release(&mut conn.endpoint, cx.work);
         conn.endpoint.counters().channels_closed += 1;
         conn.endpoint.keep_counters(self.counted_halves());

@@ -6,10 +6,13 @@
 //!   before the commit;
 //! - if all of these queues are deleted before the commit, the message is routed again, and is
 //!   returned like any other unroutable message;
+//! - settles are sent only after every publish is stored, so a failure causes a duplicate instead
+//!   of a loss;
 //! - `commit-ok` is sent when every publish is stored and every settle is committed;
 //! - the uncommitted bytes of all channels of a connection are limited.
 
 use bytes::{Buf, BufMut, BytesMut};
+use warren_cluster_core::broken;
 use warren_cluster_core::ids::ShardId;
 use warren_protocol::methods::{TxCommitOk, TxRollbackOk, TxSelectOk};
 use warren_protocol::{Properties, ReplyCode};
@@ -18,12 +21,14 @@ use super::write_return;
 use crate::amqp091::channel::{Channel, Mode, Wait};
 use crate::amqp091::connection::ConnectionState;
 use crate::amqp091::fault::Fault;
+use crate::endpoint::consumer::settle::SettleBarrier;
 use crate::endpoint::consumer::unacked::Unacked;
 use crate::endpoint::context::StepContext;
 use crate::endpoint::producer::Publish;
 use crate::endpoint::spans::{OpenSpans, Operation, Outcome};
 use crate::ids::{QueueId, Token};
 use crate::message::{self, MessageParts};
+use crate::shard::command::SUPERSEDE_SINCE;
 use crate::shard::input::Verdict;
 use crate::topology::Destination;
 
@@ -103,13 +108,15 @@ impl Transaction {
         Ok(())
     }
 
-    fn take(&mut self, conn: &mut ConnectionState) -> (BytesMut, Vec<(Unacked, Verdict)>) {
-        conn.free_uncommitted(self.bytes());
+    fn take_publishes(&mut self, conn: &mut ConnectionState) -> BytesMut {
+        conn.free_uncommitted(self.publishes.len());
         self.messages = 0;
-        (
-            std::mem::take(&mut self.publishes),
-            std::mem::take(&mut self.settles),
-        )
+        std::mem::take(&mut self.publishes)
+    }
+
+    fn take_settles(&mut self, conn: &mut ConnectionState) -> Vec<(Unacked, Verdict)> {
+        conn.free_uncommitted(self.settles.len() * SETTLE_BYTES);
+        std::mem::take(&mut self.settles)
     }
 }
 
@@ -172,7 +179,8 @@ impl Channel {
         let Mode::Transaction(transaction) = &mut self.mode else {
             return Err(not_transactional());
         };
-        let (_, settles) = transaction.take(conn);
+        drop(transaction.take_publishes(conn));
+        let settles = transaction.take_settles(conn);
         transaction.spans.end_all(Outcome::RolledBack);
         if !settles.is_empty() {
             self.consumers
@@ -297,7 +305,24 @@ impl Channel {
         let Mode::Transaction(transaction) = &mut self.mode else {
             return Err(not_transactional());
         };
-        let (mut publishes, settles) = transaction.take(conn);
+        let mut publishes = transaction.take_publishes(conn);
+        let mut barrier = None;
+        if publishes.has_remaining() {
+            let originals = conn.endpoint.originals(&transaction.settles, cx);
+            if cx.env.topology.cluster_version() >= SUPERSEDE_SINCE {
+                for of_queue in &originals {
+                    transaction.next += 1;
+                    self.producer
+                        .supersede(of_queue, transaction.next, &mut conn.endpoint, cx);
+                }
+            } else if !originals.is_empty() {
+                // Older nodes store the successor of an original only after its settle.
+                barrier = Some(self.send_settles(conn, cx));
+            }
+        }
+        if broken!("commit_settles_first") {
+            barrier = Some(self.send_settles(conn, cx));
+        }
         let mut queues = Vec::new();
         let mut refused = false;
         while publishes.has_remaining() {
@@ -305,15 +330,27 @@ impl Channel {
             refused |= kept.unreachable;
             self.publish_kept(&kept, &mut queues, conn, cx);
         }
-        let barrier = conn.endpoint.settle_durably(self.number, &settles, cx);
         self.wait = Some(Box::new(Wait::Commit {
             batches_end: self.producer.batches_end,
             barrier,
             refused,
         }));
-        conn.resume_deliveries(&mut self.consumers, cx);
         // If there is nothing to wait for, this replies immediately and clears the wait.
-        self.commit_progress(conn)
+        self.commit_progress(conn, cx)
+    }
+
+    fn send_settles(
+        &mut self,
+        conn: &mut ConnectionState,
+        cx: &mut StepContext<'_, '_>,
+    ) -> SettleBarrier {
+        let settles = match &mut self.mode {
+            Mode::Transaction(transaction) => transaction.take_settles(conn),
+            Mode::Plain | Mode::Confirm(_) => Vec::new(),
+        };
+        let barrier = conn.endpoint.settle_durably(self.number, &settles, cx);
+        conn.resume_deliveries(&mut self.consumers, cx);
+        barrier
     }
 
     /// Handles a shard's confirmation that the transaction's settles are committed.
@@ -321,48 +358,65 @@ impl Channel {
         &mut self,
         token: Token,
         conn: &mut ConnectionState,
+        cx: &mut StepContext<'_, '_>,
     ) -> Result<bool, Fault> {
         if let Some(Wait::Commit { barrier, .. }) = self.wait.as_deref_mut()
-            && barrier.handle_response(token)
+            && barrier.as_mut().is_some_and(|it| it.handle_response(token))
         {
-            self.commit_progress(conn)?;
+            self.commit_progress(conn, cx)?;
             return Ok(self.wait.is_none());
         }
         Ok(false)
     }
 
-    /// Replies to the commit if its publishes are stored and its settles are committed.
-    pub(crate) fn commit_progress(&mut self, conn: &mut ConnectionState) -> Result<(), Fault> {
+    /// Sends the settles of a commit once its publishes are stored, and replies once the settles
+    /// are committed.
+    pub(crate) fn commit_progress(
+        &mut self,
+        conn: &mut ConnectionState,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<(), Fault> {
         let Some(Wait::Commit {
             batches_end,
             barrier,
             refused,
-            ..
         }) = self.wait.as_deref()
         else {
             return Ok(());
         };
-        let stored = conn.endpoint.publisher.is_answered_below(*batches_end);
-        if !stored || !barrier.is_done() {
+        if !conn.endpoint.publisher.is_answered_below(*batches_end) {
             return Ok(());
         }
-        let refused = *refused;
-        self.wait = None;
-        if let Mode::Transaction(transaction) = &mut self.mode {
-            let outcome = if refused {
-                Outcome::Refused
-            } else {
-                Outcome::Confirmed
-            };
-            transaction.spans.end_all(outcome);
-        }
-        if refused {
+        if *refused {
+            self.end_spans(Outcome::Refused);
             conn.endpoint.count_not_stored(1);
             let fault = Fault::new(ReplyCode::PreconditionFailed, "partial tx completion");
             return Err(fault.of((90, 20)));
         }
-        TxCommitOk.encode_frame(self.number, conn.out());
+        let sent = barrier.is_none().then(|| self.send_settles(conn, cx));
+        if let Some(Wait::Commit { barrier, .. }) = self.wait.as_deref_mut() {
+            *barrier = barrier.take().or(sent);
+            if barrier.as_ref().is_some_and(SettleBarrier::is_done) {
+                self.wait = None;
+                self.end_spans(Outcome::Confirmed);
+                TxCommitOk.encode_frame(self.number, conn.out());
+            }
+        }
         Ok(())
+    }
+
+    fn end_spans(&mut self, outcome: Outcome) {
+        if let Mode::Transaction(transaction) = &mut self.mode {
+            transaction.spans.end_all(outcome);
+        }
+    }
+
+    /// Whether a queue has refused a publish of the commit in progress.
+    pub(crate) fn is_commit_refused(&self) -> bool {
+        matches!(
+            self.wait.as_deref(),
+            Some(Wait::Commit { refused: true, .. })
+        )
     }
 
     /// Records that a publish of the transaction was refused.

@@ -7,7 +7,7 @@ use warren_protocol::{ContentHeader, FieldTable, FieldValue, FrameKind, Properti
 use super::world::{World, publish_frames, short};
 
 /// A world with these queues, and a client.
-pub(super) fn world(queues: &[(&str, FieldTable)]) -> (World, usize) {
+pub(crate) fn world(queues: &[(&str, FieldTable)]) -> (World, usize) {
     let mut world = World::new();
     let client = world.connect();
     for (name, arguments) in queues {

@@ -25,7 +25,7 @@ pub(super) fn declare(name: &str, exclusive: bool) -> QueueDeclare<'_> {
     }
 }
 
-fn exchange(name: &str) -> ExchangeDeclare<'_> {
+pub(super) fn exchange(name: &str) -> ExchangeDeclare<'_> {
     ExchangeDeclare {
         exchange: short(name),
         kind: short("topic"),
@@ -38,7 +38,7 @@ fn exchange(name: &str) -> ExchangeDeclare<'_> {
     }
 }
 
-fn bind<'a>(queue: &'a str, exchange: &'a str, key: &'a str) -> QueueBind<'a> {
+pub(super) fn bind<'a>(queue: &'a str, exchange: &'a str, key: &'a str) -> QueueBind<'a> {
     QueueBind {
         queue: short(queue),
         exchange: short(exchange),

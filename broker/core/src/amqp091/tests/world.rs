@@ -11,7 +11,9 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use warren_cluster_core::ids::{Instant, NodeId, ShardId};
-use warren_cluster_core::rows::{Change, Committed, RowKey, Transaction, Version, Write};
+use warren_cluster_core::rows::{
+    Change, Committed, Propagated, RowKey, Transaction, Version, Write,
+};
 use warren_protocol::methods::{
     BasicPublish, ChannelOpen, ConnectionClose, ConnectionOpen, ConnectionStartOk, ConnectionTuneOk,
 };
@@ -86,8 +88,11 @@ pub(crate) struct World {
     pub(crate) hold: bool,
     /// While this is set, batches are kept in `waiting`, and requests are still handled.
     pub(crate) is_disk_full: bool,
+    /// While this is set, changes of definitions are kept in `waiting`.
+    holds_transactions: bool,
     /// The end of the lease on the definitions.
     pub(crate) definitions_valid_until: Instant,
+    propagated: Propagated,
     pub(crate) waiting: VecDeque<(SessionId, Item)>,
     /// Unanswered lookups on other nodes, as client, node and token.
     pub(crate) catching_up: Vec<(usize, NodeId, Token)>,
@@ -120,7 +125,9 @@ impl World {
             events: VecDeque::new(),
             hold: false,
             is_disk_full: false,
+            holds_transactions: false,
             definitions_valid_until: Instant(u64::MAX),
+            propagated: Propagated::ALL,
             waiting: VecDeque::new(),
             catching_up: Vec::new(),
             inquiries: Vec::new(),
@@ -159,6 +166,7 @@ impl World {
             shards: &2,
             home: HOME,
             definitions_valid_until: self.definitions_valid_until,
+            propagated: self.propagated,
         }
     }
 
@@ -446,6 +454,7 @@ impl World {
                 shards: &2,
                 home: HOME,
                 definitions_valid_until: self.definitions_valid_until,
+                propagated: self.propagated,
             };
             let consumed = session.handle_bytes(self.now, &env, unread, &mut work);
             assert!(consumed <= unread.len());
@@ -473,6 +482,7 @@ impl World {
             shards: &2,
             home: HOME,
             definitions_valid_until: self.definitions_valid_until,
+            propagated: self.propagated,
         };
         let session = &mut self.clients[client].session;
         session.handle_event(self.now, &env, event, &mut work);
@@ -488,6 +498,7 @@ impl World {
             shards: &2,
             home: HOME,
             definitions_valid_until: self.definitions_valid_until,
+            propagated: self.propagated,
         };
         let session = &mut self.clients[client].session;
         session.handle_disconnect(self.now, &env, &mut work);
@@ -510,6 +521,7 @@ impl World {
                 shards: &2,
                 home: HOME,
                 definitions_valid_until: self.definitions_valid_until,
+                propagated: self.propagated,
             };
             let session = &mut self.clients[at].session;
             if session.timeout().is_some_and(|due| due <= self.now) {
@@ -529,6 +541,7 @@ impl World {
             shards: &2,
             home: HOME,
             definitions_valid_until: self.definitions_valid_until,
+            propagated: self.propagated,
         };
         let session = &mut self.clients[client].session;
         session.handle_bytes(self.now, &env, bytes, &mut Work::default())
@@ -542,6 +555,7 @@ impl World {
             shards: &2,
             home: HOME,
             definitions_valid_until: self.definitions_valid_until,
+            propagated: self.propagated,
         };
         let session = &mut self.clients[client].session;
         session.handle_timeout(self.now, &env, &mut Work::default());
@@ -550,6 +564,7 @@ impl World {
     /// Submits the work that was held back.
     pub(crate) fn release(&mut self) {
         self.hold = false;
+        self.holds_transactions = false;
         while let Some((id, item)) = self.waiting.pop_front() {
             self.item(id, item);
         }
@@ -559,9 +574,20 @@ impl World {
         }
     }
 
+    /// Acts as if another node lacked all definitions until [`Self::release`].
+    pub(crate) fn delay_propagation(&mut self) {
+        self.propagated = Propagated::default();
+        self.holds_transactions = true;
+    }
+
     pub(crate) fn hand_over(&mut self, id: SessionId, work: Work) {
         for item in work.items {
-            if self.hold || self.is_disk_full && matches!(item, Item::Propose { .. }) {
+            let is_held = match item {
+                Item::Propose { .. } => self.is_disk_full,
+                Item::Transact { .. } => self.holds_transactions,
+                _ => false,
+            };
+            if self.hold || is_held {
                 self.waiting.push_back((id, item));
             } else {
                 self.item(id, item);
@@ -604,6 +630,7 @@ impl World {
                     shards: &2,
                     home: HOME,
                     definitions_valid_until: self.definitions_valid_until,
+                    propagated: self.propagated,
                 };
                 let Socket {
                     session, received, ..

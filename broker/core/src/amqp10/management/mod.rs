@@ -22,7 +22,7 @@ use super::publish::Destination;
 use super::{Amqp10Session, address};
 use crate::auth::access::{Access, Resource};
 use crate::client::{Lifecycle as _, Need, Started};
-use crate::definitions::Bind;
+use crate::definitions::{Bind, RowStore};
 use crate::endpoint::channel_of;
 use crate::endpoint::context::StepContext;
 use crate::exception::Exception;
@@ -169,10 +169,10 @@ impl Amqp10Session {
             Request::Unbind(bind, wanted) => {
                 let found =
                     arguments_of(vhost, &bind).find(|it| fingerprint(it).as_bytes() == wanted);
-                let Some(arguments) = found else {
-                    return Ok(Progress::Done(Response::done()));
-                };
-                Operation::Unbind(Bind { arguments, ..bind })
+                match found {
+                    Some(arguments) => Operation::Unbind(Bind { arguments, ..bind }),
+                    None => Operation::AwaitRows(cx.env.topology.version(RowStore::Replicated)),
+                }
             }
             Request::RenewToken(token) => return Ok(Progress::Renew(token)),
         };

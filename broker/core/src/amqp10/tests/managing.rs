@@ -133,3 +133,11 @@ fn management_link_announces_the_size_limit_of_requests() {
     };
     assert_eq!(answer.max_message_size, Some(128 * 1024));
 }
+
+#[test]
+fn attach_that_would_declare_an_existing_queue_waits_until_it_has_propagated() {
+    let mut rig = Rig::new();
+    rig.world.delay_propagation();
+    assert!(rig.receiver(1, "/queue/q1").is_empty());
+    assert_eq!(rig.release(), ["attach"]);
+}

@@ -11,6 +11,7 @@ mod expiration;
 pub(super) mod interceptors;
 pub(super) mod refusals;
 pub(super) mod routing;
+mod supersede;
 mod validate;
 
 use bytes::BytesMut;

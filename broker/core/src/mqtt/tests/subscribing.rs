@@ -311,3 +311,14 @@ fn close_during_subscribe_leaves_nothing_after_the_session_has_expired() {
         assert!(vhost.exchange(b"mqtt-share-g/t").is_none());
     }
 }
+
+#[test]
+fn repeated_subscription_waits_until_its_binding_has_propagated() {
+    let mut rig = Rig::new();
+    let client = rig.subscriber(clean(V5, "a"), "t", 1);
+    rig.world.delay_propagation();
+    rig.subscribe(client, "t", 1);
+    rig.expect(client, &[]);
+    rig.world.release();
+    rig.expect(client, &["SUBACK [1]"]);
+}

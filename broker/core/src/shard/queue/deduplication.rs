@@ -77,6 +77,18 @@ impl DeduplicationCache {
         }
     }
 
+    /// Ends the window of the values that the messages from `first` to `last` have added.
+    pub(super) fn expire(&mut self, first: u64, last: u64) {
+        let start = self.order.partition_point(|it| it.1 < first);
+        let entries = self.order.range_mut(start..).take_while(|it| it.1 <= last);
+        for (value, id, time) in entries {
+            *time = Time(OWN_END);
+            if let Some(known) = self.known.get_mut(value).filter(|it| it.0 == *id) {
+                known.1 = *time;
+            }
+        }
+    }
+
     /// The id of the newest message that was accepted with this value.
     pub(super) fn message_with(&self, value: Fingerprint) -> Option<u64> {
         self.known.get(&value).map(|it| it.0)

@@ -392,6 +392,13 @@ impl Queue {
         window.is_some_and(|window| window.size == 0)
     }
 
+    /// Accepts the deduplication values of a run of messages again, as if those had been removed.
+    pub(crate) fn supersede(&mut self, (first, last): (u64, u64)) {
+        if self.deduplicates_while_queued() {
+            self.change_extras(|extras| extras.dedup_cache.expire(first, last));
+        }
+    }
+
     /// The id of the queued message whose removal would let the queue accept this duplicate.
     pub(crate) fn queued_original(&self, message: &[u8]) -> Option<u64> {
         let window = self.options.as_ref()?.deduplication.as_ref()?;

@@ -242,3 +242,14 @@ fn review_closes_the_subscriber_of_a_denied_topic() {
     review(&mut node, client, "t");
     assert_eq!(node.brief(client, &[]), ["error access_refused"]);
 }
+
+#[test]
+fn subscription_waits_until_an_existing_queue_has_propagated() {
+    let mut node = Node::new();
+    let client = node.client();
+    node.delay_propagation();
+    let subscribe = "SUBSCRIBE|destination:/queue/q1|receipt:s";
+    assert_eq!(node.ask(client, &[subscribe]), NOTHING);
+    node.release();
+    assert_eq!(node.brief(client, &[]), ["receipt s"]);
+}

@@ -97,3 +97,21 @@ fn cumulative_acknowledgements_of_a_transaction_may_overlap() {
     node.disconnect(client);
     assert_eq!(node.drain("q1"), NOTHING);
 }
+
+#[test]
+fn commit_replaces_a_message_of_a_deduplicating_queue() {
+    let once = warren_protocol::FieldTable::new().with("x-message-deduplication", true);
+    let mut node = Node::new();
+    (*node, _) = crate::amqp091::tests::dead_letters::world(&[("jobs", once)]);
+    let version = crate::shard::command::SUPERSEDE_SINCE;
+    node.topology.set_cluster_version(version);
+    let client = node.client();
+    let send = "SEND|destination:jobs|x-deduplication-header:a";
+    node.ask(client, &[&format!("{send}||first")]);
+    let message = node.one(client, "SUBSCRIBE|destination:jobs|ack:client");
+    let ack = format!("ACK|transaction:t|id:{}", header(&message, "ack"));
+    let again = format!("{send}|transaction:t||second");
+    node.ask(client, &[BEGIN, &again, &ack, COMMIT]);
+    node.disconnect(client);
+    assert_eq!(node.drain("jobs"), ["second"]);
+}

@@ -70,3 +70,21 @@ fn super_stream_is_created_whole_with_ordered_partitions_in_different_shards() {
     node.expect(client, &delete, Code::NO_STREAM);
     node.expect(client, &create("z", &[]), Code::OK);
 }
+
+#[test]
+fn repeated_creations_and_deletions_wait_until_the_first_has_propagated() {
+    let (mut node, client) = Node::start();
+    let delete_super_stream = Frame::DeleteSuperStream { id: 1, name: "x" };
+    for (frame, code) in [
+        (create("t", &[]), Code::STREAM_EXISTS),
+        (Frame::Delete { id: 1, stream: "t" }, Code::NO_STREAM),
+        (create_super_stream(["a", "b"]), Code::STREAM_EXISTS),
+        (delete_super_stream, Code::NO_STREAM),
+    ] {
+        node.expect(client, &frame, Code::OK);
+        node.world.delay_propagation();
+        assert!(node.ask(client, &frame).is_empty());
+        node.world.release();
+        assert!(super::has_code(&node.received(client), code));
+    }
+}

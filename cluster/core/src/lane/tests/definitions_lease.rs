@@ -9,7 +9,7 @@ use crate::consensus::MemberChange;
 use crate::ids::{NodeId, ShardId};
 use crate::inbox::Input;
 use crate::lane::founding;
-use crate::rows::{RowKey, Write};
+use crate::rows::{RowKey, Transaction, WaitFor, Write};
 
 /// Three nodes with replicas of shard 0, and their positions with the leader first.
 fn cluster() -> (Net, [usize; 3]) {
@@ -171,6 +171,71 @@ fn acknowledged_change_is_on_every_node_that_has_a_lease() {
         }
     }
     assert!(answers > crate::cases!(3_000), "{answers}");
+}
+
+/// Submits an empty transaction, and runs the lanes without letting any time pass.
+fn await_applied(net: &mut Net, at: usize, ticket: u32) {
+    let transact = Input::Transact {
+        shard: ShardId::DEFINITIONS,
+        transaction: Transaction::default(),
+        wait: WaitFor::Everywhere(ticket),
+    };
+    net.input(at, transact);
+}
+
+fn has_propagated(net: &Net, at: usize) -> bool {
+    let lane = net.lane(at);
+    let rows = lane.rows(ShardId::DEFINITIONS).expect("hosted");
+    lane.propagated().includes(rows.version())
+}
+
+#[test]
+fn empty_transaction_waits_for_a_lagging_node_but_not_for_a_heartbeat() {
+    let (mut net, [leader, one, other]) = cluster();
+    net.held_up = Some(other);
+    put(&mut net, leader, 1);
+    let entries = net.entries.clone();
+    await_applied(&mut net, one, 2);
+    assert_eq!(net.committed(one), []);
+    assert!(!has_propagated(&net, one));
+    assert_eq!(net.entries, entries, "nothing is logged");
+    net.release_held();
+    assert_eq!(net.committed(one), [2]);
+    assert!(has_propagated(&net, one));
+}
+
+#[test]
+fn node_learns_that_the_changes_of_other_nodes_have_propagated() {
+    for is_partitioned in [false, true] {
+        let (mut net, [leader, one, other]) = cluster();
+        if is_partitioned {
+            net.unlink(leader, other);
+            net.unlink(one, other);
+        }
+        put(&mut net, leader, 1);
+        while is_partitioned && fresh(&net, other) > 0 {
+            assert!(!has_propagated(&net, one));
+            net.pass(40);
+        }
+        net.pass(800);
+        assert!(has_propagated(&net, one), "{is_partitioned}");
+    }
+}
+
+#[test]
+fn stopping_node_acknowledges_a_change_only_after_the_other_nodes_have_it() {
+    let (mut net, [leader, _, other]) = cluster();
+    net.held_up = Some(other);
+    let row = RowKey {
+        kind: 7,
+        key: Bytes::new(),
+    };
+    net.transact_in(ShardId::DEFINITIONS, leader, 1, Write::Delete { row });
+    net.input(leader, Input::Stop);
+    assert_eq!(net.committed(leader), []);
+    net.release_held();
+    net.pass(400);
+    assert_eq!(net.committed(leader), [1]);
 }
 
 /// A new leader does not know which leases its predecessor has granted.
