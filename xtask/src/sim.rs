@@ -58,6 +58,8 @@ pub(crate) const BREAKS: &[(&str, Mode)] = &[
     ("response_before_own_entry", Mode::Cluster),
     ("wrong_clock", Mode::Cluster),
     ("no_remote_queue_lookup", Mode::Cluster),
+    ("repeated_change_not_awaited", Mode::Cluster),
+    ("commit_settles_first", Mode::Cluster),
     ("busy_waits", Mode::Cluster),
     ("wrong_batch_restored", Mode::Cluster),
     ("missing_body_ignored", Mode::Cluster),

@@ -47,6 +47,7 @@ mod quotas;
 mod recovery;
 mod refusals;
 mod released;
+mod repeated_changes;
 mod restart;
 mod revocation;
 mod s3;
@@ -189,6 +190,7 @@ const GATE: &[(&str, Test)] = tests![
     hardening::doctor_finds_unsafe_queues_and_clients,
     tls::tls_carries_messages_and_a_reload_keeps_connections_open,
     oversized::oversized_input_is_refused_on_every_port_under_a_memory_cap,
+    repeated_changes::repeated_change_through_the_apis_waits_for_a_paused_node,
     revocation::consumer_ends_when_its_permission_password_or_user_is_revoked,
     released::data_of_ace249d_opens,
     released::data_of_a58e50cd_opens,

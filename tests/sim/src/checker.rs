@@ -10,7 +10,7 @@ use std::ops::RangeInclusive;
 use warren_cluster_core::ids::{ShardId, Time};
 use warren_cluster_core::inbox::Corruption;
 
-use crate::client::{has_priorities, is_passing};
+use crate::client::{Jobs, has_priorities, is_passing};
 use crate::policies::Policy;
 use crate::rng::Rng;
 
@@ -23,6 +23,7 @@ mod lengths;
 mod policies;
 mod priorities;
 mod recent_history;
+pub(crate) mod shared_changes;
 mod single_active_consumer;
 mod suspected_nodes;
 
@@ -154,6 +155,8 @@ pub struct Checker {
     names: BTreeMap<(u32, u32), Names>,
     /// The time until which each churning client's queue with `x-expires` must exist.
     kept_until: BTreeMap<(u32, u32), Time>,
+    pub(crate) jobs: Jobs,
+    pub(crate) shared: shared_changes::SharedChanges,
     /// The number of requests to bind each queue to the fanout exchange.
     binding: BTreeMap<u32, u32>,
     /// The queues that are bound to the fanout exchange, each with the wall-clock time from which
@@ -681,6 +684,7 @@ impl Checker {
             .filter(|(key, state)| !self.may_be_gone(**key, state, may_expire(state)))
             .filter(|(key, _)| !self.is_acknowledged(&key.as_dead_letter()))
             .map(|(key, state)| format!("{key:?} was confirmed and is gone ({state:?})"))
+            .chain(self.jobs.lost())
             .collect();
         if lost.len() <= self.damaged.len() {
             self.check_discards(may_expire);

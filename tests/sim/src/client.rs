@@ -26,9 +26,11 @@ mod consumer_timeout;
 mod exclusive_queue;
 pub(crate) mod handshake;
 mod history;
+mod instance;
 mod publish;
 mod queue_spec;
 mod rpc;
+mod worker;
 
 pub(crate) use churn::is_passing;
 pub use queue_spec::QueueSpec;
@@ -39,6 +41,7 @@ pub(crate) use queue_spec::{
 use queue_spec::{
     DEAD_LETTERS_TAG, bind_dead_letter_queue, consume_both, declare_dead_letter_queue,
 };
+pub(crate) use worker::Jobs;
 
 const CHANNEL: u16 = 1;
 const FRAME_MAX: u32 = 131_072;
@@ -71,6 +74,10 @@ pub enum Role {
     Caller,
     /// Has an exclusive queue with a fixed name. The id is stable.
     Owner { id: u32 },
+    /// Makes the same changes of definitions as the other instances of its service.
+    Instance,
+    /// Moves messages between its own queues in transactions.
+    Worker,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -136,6 +143,8 @@ pub struct Client {
     /// Sent settlements, each with the byte position at which the broker has read it.
     settling: VecDeque<(u64, MessageKey, Settlement)>,
     churn: churn::Churn,
+    request: Option<instance::Request>,
+    task: Option<worker::Task>,
     calls: rpc::Calls,
     /// An inspector's results: queue number, ready messages and consumers.
     counts: Vec<(u32, u32, u32)>,
@@ -198,6 +207,8 @@ impl Client {
             held: VecDeque::new(),
             settling: VecDeque::new(),
             churn: churn::Churn::default(),
+            request: None,
+            task: None,
             calls: rpc::Calls::default(),
             counts: Vec::new(),
             draining: false,
@@ -244,6 +255,8 @@ impl Client {
             && self.held.is_empty()
             && self.settling.is_empty()
             && self.churn.is_quiet()
+            && self.request.is_none()
+            && self.task.is_none()
             && self.calls.is_quiet()
             && !self.getting
     }
@@ -431,6 +444,8 @@ impl Client {
             Method::ConnectionOpenOk(_) => self.send(|out| ChannelOpen.encode_frame(CHANNEL, out)),
             method => match self.role {
                 Role::Churner { id } => self.handle_churn(id, method, checker),
+                Role::Worker => self.handle_as_worker(method, checker),
+                Role::Instance => self.handle_as_instance(method, checker),
                 Role::AutoDelete { id } => {
                     if !self.handle_auto_delete_method(id, method, checker) {
                         self.handle_shared_queue_method(method, checker);
@@ -585,6 +600,8 @@ impl Client {
             | Role::AutoDelete { .. }
             | Role::Caller
             | Role::Owner { .. }
+            | Role::Instance
+            | Role::Worker
             | Role::Getter { .. } => {
                 self.stage = Stage::Ready;
             }
@@ -656,6 +673,7 @@ impl Client {
                 ..
             } => (id, auto_ack, queue),
             Role::Getter { id, queue } => (id, false, queue),
+            Role::Worker => return self.work_on(delivering.tag, checker),
             _ => return,
         };
         let Some((mut key, mut whole)) = body::read(&self.body) else {

@@ -16,6 +16,8 @@ pub(crate) enum Kind {
     Owner {
         id: u32,
     },
+    Instance,
+    Worker,
     /// Consumes the queue with this index.
     Consumer {
         queue: usize,
@@ -45,6 +47,8 @@ impl Kind {
             Self::Churner { id } => Role::Churner { id },
             Self::AutoDelete { id } => Role::AutoDelete { id },
             Self::Caller => Role::Caller,
+            Self::Instance => Role::Instance,
+            Self::Worker => Role::Worker,
             Self::Owner { id } => Role::Owner { id },
             Self::Consumer { queue, auto_ack } => Role::Consumer {
                 queue: of(queue),

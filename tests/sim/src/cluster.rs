@@ -634,6 +634,10 @@ impl Cluster {
 fn is_own(kind: Kind) -> bool {
     matches!(
         kind,
-        Kind::Churner { .. } | Kind::AutoDelete { .. } | Kind::Owner { .. }
+        Kind::Churner { .. }
+            | Kind::AutoDelete { .. }
+            | Kind::Owner { .. }
+            | Kind::Instance
+            | Kind::Worker
     )
 }

@@ -535,6 +535,7 @@ impl Node {
             shards: &self.options.lane.shards,
             home: self.home,
             definitions_valid_until: self.lane.definitions_valid_until(),
+            propagated: self.lane.propagated(),
         };
         let mut work = Work::default();
         let session = &mut served.session;
@@ -644,6 +645,7 @@ impl Node {
             shards: &self.options.lane.shards,
             home: self.home,
             definitions_valid_until: self.lane.definitions_valid_until(),
+            propagated: self.lane.propagated(),
         };
         let mut work = Work::default();
         served.session.handle_disconnect(now, &env, &mut work);

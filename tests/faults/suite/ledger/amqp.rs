@@ -38,14 +38,14 @@ enum Event {
     Method(&'static str),
 }
 
-struct Connection {
+pub(super) struct Connection {
     socket: TcpStream,
     input: BytesMut,
-    output: BytesMut,
+    pub(super) output: BytesMut,
 }
 
 impl Connection {
-    fn open(endpoint: &Endpoint) -> Result<Self> {
+    pub(super) fn open(endpoint: &Endpoint) -> Result<Self> {
         let mut connection = Self {
             socket: TcpStream::connect(endpoint.address("amqp")?)?,
             input: BytesMut::new(),
@@ -61,8 +61,18 @@ impl Connection {
         Ok(self.socket.write_all(&self.output.split())?)
     }
 
+    pub(super) fn send<'a>(&mut self, method: impl Into<Method<'a>>) -> Result<()> {
+        method.into().encode_frame(CHANNEL, &mut self.output);
+        self.flush()
+    }
+
+    pub(super) fn call<'a>(&mut self, method: impl Into<Method<'a>>, response: &str) -> Result<()> {
+        self.send(method)?;
+        self.await_method(response)
+    }
+
     /// Sends the output, and skips all events before the method with this name.
-    fn await_method(&mut self, name: &str) -> Result<()> {
+    pub(super) fn await_method(&mut self, name: &str) -> Result<()> {
         self.flush()?;
         let deadline = Instant::now() + RESPONSE_LIMIT;
         while !matches!(self.next_event()?, Some(Event::Method(found)) if found == name) {
@@ -176,23 +186,26 @@ impl Publishing {
 
 impl From<Publishing> for Connect<dyn Publisher> {
     fn from(publishing: Publishing) -> Self {
-        Box::new(move |endpoint| {
-            let mut connection = Connection::open(endpoint)?;
-            ConfirmSelect { nowait: false }.encode_frame(CHANNEL, &mut connection.output);
-            connection.await_method("confirm.select-ok")?;
-            Ok(Box::new(AmqpPublisher {
-                connection,
-                publishing: publishing.clone(),
-                last_tag: 0,
-            }))
-        })
+        Box::new(move |endpoint| Ok(Box::new(AmqpPublisher::open(endpoint, publishing.clone())?)))
     }
 }
 
-struct AmqpPublisher {
+pub(super) struct AmqpPublisher {
     connection: Connection,
-    publishing: Publishing,
+    pub(super) publishing: Publishing,
     last_tag: u64,
+}
+
+impl AmqpPublisher {
+    pub(super) fn open(endpoint: &Endpoint, publishing: Publishing) -> Result<Self> {
+        let mut connection = Connection::open(endpoint)?;
+        connection.call(ConfirmSelect { nowait: false }, "confirm.select-ok")?;
+        Ok(Self {
+            connection,
+            publishing,
+            last_tag: 0,
+        })
+    }
 }
 
 impl Publisher for AmqpPublisher {
@@ -251,32 +264,43 @@ pub(super) fn stream_consumer(stream: &str) -> Connect<dyn Consumer> {
 fn consumer(queue: &str, arguments: FieldTable) -> Connect<dyn Consumer> {
     let queue = queue.to_owned();
     Box::new(move |endpoint| {
-        let mut connection = Connection::open(endpoint)?;
-        BasicQos {
+        let connection = Connection::open(endpoint)?;
+        let consumer = AmqpConsumer::start(connection, &queue, PREFETCH, &arguments)?;
+        Ok(Box::new(consumer))
+    })
+}
+
+pub(super) struct AmqpConsumer {
+    pub(super) connection: Connection,
+    /// The tag of the latest delivery.
+    pub(super) tag: u64,
+}
+
+impl AmqpConsumer {
+    pub(super) fn start(
+        mut connection: Connection,
+        queue: &str,
+        prefetch_count: u16,
+        arguments: &FieldTable,
+    ) -> Result<Self> {
+        connection.send(BasicQos {
             prefetch_size: 0,
-            prefetch_count: PREFETCH,
+            prefetch_count,
             global: false,
-        }
-        .encode_frame(CHANNEL, &mut connection.output);
-        BasicConsume {
-            queue: ShortStr::truncated(&queue),
+        })?;
+        let arguments = arguments.to_bytes();
+        let consume = BasicConsume {
+            queue: ShortStr::truncated(queue),
             consumer_tag: ShortStr::truncated("ledger"),
             no_local: false,
             no_ack: false,
             exclusive: false,
             nowait: false,
-            arguments: Table::from_raw(&arguments.to_bytes()),
-        }
-        .encode_frame(CHANNEL, &mut connection.output);
-        connection.await_method("basic.consume-ok")?;
-        Ok(Box::new(AmqpConsumer { connection, tag: 0 }))
-    })
-}
-
-struct AmqpConsumer {
-    connection: Connection,
-    /// The tag of the latest delivery.
-    tag: u64,
+            arguments: Table::from_raw(&arguments),
+        };
+        connection.call(consume, "basic.consume-ok")?;
+        Ok(Self { connection, tag: 0 })
+    }
 }
 
 impl Consumer for AmqpConsumer {

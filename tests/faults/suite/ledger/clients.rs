@@ -7,10 +7,32 @@ use anyhow::Result;
 /// A running node.
 #[derive(Clone)]
 pub(super) struct Endpoint {
-    pub(super) ready_line: String,
+    ready_line: String,
+    /// The ready line of another running node.
+    neighbour: Option<String>,
 }
 
 impl Endpoint {
+    pub(super) fn new(ready_line: String) -> Self {
+        let neighbour = None;
+        Self {
+            ready_line,
+            neighbour,
+        }
+    }
+
+    pub(super) fn beside(&self, other: &Self) -> Self {
+        Self {
+            neighbour: Some(other.ready_line.clone()),
+            ..self.clone()
+        }
+    }
+
+    /// Another node of the cluster, or this one if there is none.
+    pub(super) fn neighbour(&self) -> Self {
+        Self::new(self.neighbour.as_ref().unwrap_or(&self.ready_line).clone())
+    }
+
     /// The address of a listener such as `amqp`.
     pub(super) fn address(&self, listener: &str) -> Result<&str> {
         warren_launcher::address(&self.ready_line, listener)

@@ -131,7 +131,7 @@ impl<'a> Cluster<'a> {
 
     pub(super) fn endpoint(&self, member: usize) -> Result<Endpoint> {
         let ready_line = self.process(member)?.ready_line.clone();
-        Ok(Endpoint { ready_line })
+        Ok(Endpoint::new(ready_line))
     }
 
     pub(super) fn signal(&self, member: usize, signal: libc::c_int) -> Result<()> {
@@ -259,9 +259,8 @@ impl<'a> Cluster<'a> {
     /// Makes the clients of the flows use all running nodes.
     pub(super) fn update_endpoints(&self) {
         let running = self.members.iter().filter_map(|it| it.running.as_ref());
-        self.endpoints.set(running.map(|it| Endpoint {
-            ready_line: it.ready_line.clone(),
-        }));
+        let endpoints = running.map(|it| Endpoint::new(it.ready_line.clone()));
+        self.endpoints.set(endpoints);
     }
 
     /// Sends SIGKILL or SIGTERM to all these members, and then waits for them to exit.

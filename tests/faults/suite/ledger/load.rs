@@ -40,7 +40,8 @@ impl Endpoints {
     pub(super) fn next(&self) -> Result<Endpoint> {
         let (nodes, turn) = (lock(&self.nodes), self.turn.fetch_add(1, Ordering::Relaxed));
         let at = turn.checked_rem(nodes.len());
-        Ok(nodes[at.context("no node is running")?].clone())
+        let at = at.context("no node is running")?;
+        Ok(nodes[at].beside(&nodes[(at + 1) % nodes.len()]))
     }
 }
 

@@ -24,6 +24,7 @@ mod partial;
 mod plan;
 mod run;
 mod self_tests;
+mod services;
 mod soak;
 mod stomp;
 mod stream_protocol;

@@ -4,18 +4,19 @@ use std::fmt;
 
 use super::features::{FEATURES, Feature};
 use super::flow::{Builder, Flow, Uris};
-use super::{amqp10, groups, mqtt, stomp, stream_protocol};
+use super::{amqp10, groups, mqtt, services, stomp, stream_protocol};
 use crate::seed::Seed;
 
 pub(super) const AMQP_FLOWS: usize = 6;
-/// The features of each protocol and of groups, and the number that a seed draws from them.
-pub(super) const FEATURE_GROUPS: [(&[(&str, Feature)], usize); 6] = [
+/// The features of each protocol, of groups and of services, and the number that a seed draws from them.
+pub(super) const FEATURE_GROUPS: [(&[(&str, Feature)], usize); 7] = [
     (FEATURES, AMQP_FLOWS),
     (mqtt::FEATURES, 1),
     (stomp::FEATURES, 1),
     (amqp10::FEATURES, 1),
     (groups::FEATURES, 1),
     (stream_protocol::FEATURES, 1),
+    (services::FEATURES, 1),
 ];
 const OPERATIONS_PER_SEED: usize = 3;
 

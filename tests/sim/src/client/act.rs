@@ -23,6 +23,8 @@ impl Client {
             Role::AutoDelete { id } => self.use_auto_delete_queue(id),
             Role::Caller => self.call(checker),
             Role::Owner { id } => self.own(id, checker),
+            Role::Instance => self.act_as_instance(checker),
+            Role::Worker => self.act_as_worker(checker),
             Role::Inspector => {}
         }
     }

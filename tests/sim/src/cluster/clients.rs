@@ -6,6 +6,7 @@ use warren_cluster_core::rows::Version;
 use super::host::wall;
 use super::run_options::RunOptions;
 use super::{Cluster, is_own};
+use crate::checker::shared_changes::SERVICE_PREFIX;
 use crate::checker::{Checker, Known, Names};
 use crate::client::{Client, QueueSpec, Role};
 use crate::client_kinds::Kind;
@@ -16,6 +17,8 @@ use crate::rng::Rng;
 /// Publishers pause while the queues hold more messages than this, so that the final drain is
 /// quick.
 const BACKLOG_MAX: u64 = 300;
+/// One instance makes a change, one repeats it, and the others can test it.
+const INSTANCES: usize = 4;
 
 /// A slot for one client, which reconnects when it loses its connection.
 pub(super) struct ClientSlot {
@@ -42,6 +45,12 @@ pub(super) fn client_slots(run_options: &RunOptions, rng: &mut Rng) -> Vec<Clien
         .map(|_| Kind::Publisher)
         .collect();
     kinds.extend((0..run_options.churners).map(|id| Kind::Churner { id }));
+    // Each of these runs in a third of the runs, because every client takes steps from the others.
+    match run_options.churners {
+        1 => kinds.extend([Kind::Instance; INSTANCES]),
+        2 => kinds.push(Kind::Worker),
+        _ => {}
+    }
     kinds.extend((0..run_options.auto_delete_clients).map(|id| Kind::AutoDelete { id }));
     kinds.extend((0..run_options.callers).map(|_| Kind::Caller));
     kinds.extend((0..run_options.owners).map(|id| Kind::Owner { id }));
@@ -364,6 +373,10 @@ impl Cluster {
     /// Detects queues that an abandoned request created after its client had cleaned up, so that
     /// the client deletes them again.
     pub(super) fn detect_late_queues(&mut self) {
+        let nodes = self.nodes().filter(|it| it.named_like(SERVICE_PREFIX) > 0);
+        let names = nodes.flat_map(Node::replicated_names);
+        let leftovers = names.filter(|it| it.starts_with(SERVICE_PREFIX)).collect();
+        self.checker.shared.leftovers = leftovers;
         for &id in &self.forsaken {
             let slots = Client::churned_slots(id);
             for (slot, name) in slots {

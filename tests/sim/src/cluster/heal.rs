@@ -10,7 +10,8 @@ use super::clients::ClientSlot;
 use super::host::Host;
 use super::net::NetworkConditions;
 use super::{Cluster, Running};
-use crate::client::{CHANGING, Client};
+use crate::checker::shared_changes::SERVICE_PREFIX;
+use crate::client::{CHANGING, Client, Jobs};
 use crate::client_kinds::Kind;
 use crate::node::{Node, Phase};
 
@@ -110,6 +111,7 @@ impl Cluster {
             }
             self.start_all();
             self.detect_late_queues();
+            self.checker.jobs.may_remain = self.has_messages();
             let moved = self.round();
             if moved {
                 moved_at = self.now;
@@ -186,9 +188,7 @@ impl Cluster {
             && self.broken.is_empty()
             && self.backup.is_none()
             && self.snapshot_left().is_none()
-            && self
-                .nodes()
-                .all(|node| node.message_count(&self.shards_of(node)) == 0)
+            && !self.has_messages()
             && self.nodes().all(|node| node.queue_counts().2 == 0)
             && self
                 .nodes()
@@ -197,9 +197,15 @@ impl Cluster {
             && self.replicas_are_in_sync()
     }
 
+    fn has_messages(&self) -> bool {
+        self.nodes()
+            .any(|node| node.message_count(&self.shards_of(node)) > 0)
+    }
+
     fn has_cleaned_up(&self, place: &ClientSlot) -> bool {
         match place.kind {
             Kind::Churner { id } => Client::has_tidied_up(id, &self.checker),
+            Kind::Instance => self.nodes().all(|it| it.named_like(SERVICE_PREFIX) == 0),
             _ => true,
         }
     }
@@ -275,7 +281,7 @@ impl Cluster {
     fn check_queues(&mut self) {
         // Each queue may have a feeder queue and a dead-letter queue. Two more queues hold delayed
         // messages, and two test a length limit.
-        let durable = 3 * self.run_options.queues.len() + 4;
+        let durable = 3 * self.run_options.queues.len() + 4 + Jobs::QUEUES;
         let mut texts = Vec::new();
         for node in self.nodes() {
             let id = node.id();

@@ -128,8 +128,8 @@ impl Cluster {
         let Some(node) = &mut self.hosts[at].node else {
             return;
         };
-        let (id, serves) = (node.id(), node.phase() == Phase::Serving);
-        let Some(version) = node.take_answered().filter(|_| serves) else {
+        let id = node.id();
+        let Some(version) = node.take_answered() else {
             return;
         };
         let mut texts = Vec::new();

@@ -34,6 +34,7 @@ impl Node {
             random,
             shards: &self.options.lane.shards,
             home: self.home,
+            propagated: self.lane.propagated(),
         };
         let mut work = Work::default();
         let progress = step(&context, &mut work);

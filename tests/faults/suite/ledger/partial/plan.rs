@@ -105,7 +105,7 @@ impl Plan {
 
 /// Four flows, none of which needs a second broker.
 pub(super) fn flows(seed: &mut Seed) -> Vec<Flow> {
-    let [amqp, protocols @ .., grouped, stream] = FEATURE_GROUPS;
+    let [amqp, protocols @ .., grouped, stream, _services] = FEATURE_GROUPS;
     let groups = [amqp, seed.choose(&protocols), grouped, stream].map(|it| (it.0, 1));
     draw_flows(seed, &Uris::default(), &groups, Flow::is_local)
 }
