@@ -3,13 +3,16 @@
 //!
 //! Invariants:
 //! - During a transfer the checkpoint is retained, and so are all later entries, up to a limit.
-//! - Each shard has at most one transfer. A transfer without requests times out.
+//! - Each shard has at most one transfer. A transfer without requests or [`progress`] times out.
 //! - When a transfer ends, the shard's other replicas come before its receiver.
+
+mod progress;
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
+use self::progress::Progress;
 use super::{Lane, queue_at, rows_at};
 use crate::consensus::SnapshotOf;
 use crate::ids::{Index, Instant, NodeId, ReplicaId, SegmentId, ShardId};
@@ -73,6 +76,7 @@ struct Sending {
     index_min: Index,
     /// When the receiver's last request arrived.
     requested_at: Instant,
+    progress: Progress,
     /// When the checkpoint was last offered or requested. `None` means that an offer is due.
     offered_at: Option<Instant>,
     /// The receiver has saved the state. Later entries are kept until Raft sends them.
@@ -87,6 +91,15 @@ struct Request {
 }
 
 impl Sending {
+    /// Restarts the timeouts, because the transfer enters or is in a phase without requests.
+    fn restart_timeouts(&mut self, now: Instant) {
+        (self.requested_at, self.progress) = (now, Progress::new(now));
+    }
+
+    fn has_timed_out(&self, now: Instant) -> bool {
+        self.requested_at.plus_millis(SILENCE_MILLIS_MAX) <= now || self.progress.has_stalled(now)
+    }
+
     /// When the next offer is due.
     fn offers_at(&self) -> Instant {
         let again = |at: Instant| at.plus_millis(OFFER_AGAIN_MILLIS);
@@ -130,6 +143,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 index: None,
                 index_min: if lacks_space { applied } else { Index(0) },
                 requested_at: now,
+                progress: Progress::new(now),
                 offered_at: None,
                 installed: false,
                 request: None,
@@ -193,10 +207,9 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let Some(sending) = self.transfers.active.get_mut(&shard) else {
             return;
         };
-        let silent = sending.requested_at.plus_millis(SILENCE_MILLIS_MAX) <= now;
         let kept_max = self.options.limits.transfer_entry_bytes;
         let kept_max = kept_max.max(4 * durable.map_or(0, |it| it.bytes));
-        if kept_bytes > kept_max || !serves || silent {
+        if kept_bytes > kept_max || !serves || sending.has_timed_out(now) {
             self.end_transfer(shard);
             return;
         }
@@ -206,17 +219,16 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             sending.request = None;
         }
         if sending.index.is_none() {
+            sending.restart_timeouts(now);
             // The checkpoint must reach the kept entries, and list the receiver as a member.
             let oldest = Index(first.0 - 1).max(members_at).max(sending.index_min);
             match durable.filter(|durable| durable.index >= oldest) {
                 Some(durable) => {
                     sending.index = Some(durable.index);
-                    sending.requested_at = now;
                     // No offer was sent while the checkpoint was being written.
                     sending.offered_at = None;
                 }
                 None => {
-                    sending.requested_at = now;
                     sending.offered_at = Some(now);
                     self.store.log.request_checkpoint(shard);
                     return;
@@ -329,6 +341,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             return;
         }
         sending.requested_at = now;
+        sending.progress.handle_request(&kind, now);
         sending.offered_at = Some(now);
         let durable = self.store.log.durable_checkpoint(shard);
         let same = durable.is_some_and(|durable| durable.number == number);
@@ -399,7 +412,9 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             }
             // If the entries after that state are gone, the receiver gets a later checkpoint.
             if has_later_entries {
-                sending.installed = true;
+                if !std::mem::replace(&mut sending.installed, true) {
+                    sending.restart_timeouts(now);
+                }
                 sending.index = Some(index);
             }
         }

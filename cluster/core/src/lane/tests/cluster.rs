@@ -14,7 +14,7 @@ use crate::ids::{Incarnation, Index, Instant, NodeId, Now, ShardId, Term, Time};
 use crate::inbox::{Inbox, Input, Outputs};
 use crate::lane::{Lane, Options};
 use crate::log::sim::SimDisk;
-use crate::peer_message::TrafficClass;
+use crate::peer_message::{self, PeerMessage, TrafficClass, TransferKind};
 use crate::rows::{Committed, RowKey, Transaction, WaitFor, Write};
 
 const SHARDS: u32 = 2;
@@ -81,6 +81,8 @@ struct NetworkConditions {
     lost: u64,
     duplicated: u64,
     delay_micros: u64,
+    /// This node gets no transfer messages for which the function is true.
+    withheld: Option<(NodeId, fn(&TransferKind) -> bool)>,
 }
 
 pub(super) struct Cluster {
@@ -262,6 +264,15 @@ impl Cluster {
     fn post(&mut self, from: NodeId, to: NodeId, class: TrafficClass, parts: &[Bytes]) {
         let bytes = Bytes::from(parts.concat());
         self.sent_bytes += bytes.len();
+        if let Some((_, is_withheld)) = self.network.withheld.filter(|it| it.0 == to) {
+            let mut messages = peer_message::open(&bytes)
+                .expect("is well formed")
+                .into_iter();
+            if messages.any(|it| matches!(it.1, PeerMessage::Transfer(it) if is_withheld(&it.kind)))
+            {
+                return;
+            }
+        }
         let copies = if self.below(100) < self.network.lost {
             0
         } else if self.below(100) < self.network.duplicated {
@@ -497,6 +508,7 @@ impl Cluster {
                     lost: self.below(20),
                     duplicated: self.below(20),
                     delay_micros: [0, 3_000, 60_000][self.below(3) as usize],
+                    withheld: None,
                 };
             }
             39 => {

@@ -6,7 +6,6 @@ use crate::lane::ShardHealth;
 use crate::lane::tests::double::SHARE;
 use crate::members::recovery::{Diagnosis, diagnose};
 use crate::members::{CLUSTER_VERSION, fixtures};
-use crate::peer_message::PeerMessage;
 
 const SHARD: ShardId = ShardId(1);
 const BODY_BYTES: u32 = 2_000;
@@ -306,11 +305,11 @@ fn repeated_reports_of_one_install_do_not_keep_a_transfer_alive() {
     let (replica, _) = lane.transfers.receiver(SHARD).expect("a transfer");
     for second in 0..=5 {
         let members = members.clone();
-        let report = crate::peer_message::Transfer {
+        let report = peer_message::Transfer {
             replica,
             index,
             number: 0,
-            kind: crate::peer_message::TransferKind::Installed { term, members },
+            kind: TransferKind::Installed { term, members },
         };
         let now = later.plus_millis(second * 1_000);
         lane.receive_transfer_request(from, SHARD, report, now);
@@ -336,6 +335,40 @@ fn receiver_that_does_not_respond_lets_other_replicas_have_their_transfers() {
     });
     assert_ne!(receivers[0], receivers[1]);
     assert_eq!(receivers[0], receivers[2]);
+}
+
+/// One receiver gets offers, and repeats a request whose response never arrives.
+fn assert_stalled_receiver_loses_its_turn(is_withheld: fn(&TransferKind) -> bool) {
+    let (mut cluster, [first, _, _, stalled, waiting]) = nodes();
+    cluster.crash(stalled);
+    cluster.crash(waiting);
+    cluster.publish(first, 5);
+    let lane = cluster.nodes[first].lane.as_mut().expect("it runs");
+    let consensus = lane.consensus(SHARD).expect("hosted");
+    consensus.compact(Index(u64::MAX));
+    let id = cluster.nodes[stalled].id;
+    cluster.network.withheld = Some((id, is_withheld));
+    cluster.start(stalled);
+    cluster.run(8_000);
+    let (receiver, _) = cluster.lane(first).transfers.receiver(SHARD).expect("runs");
+    assert_eq!(receiver.node(), id);
+    cluster.start(waiting);
+    cluster.run(30_000);
+    assert_eq!(cluster.values(stalled), []);
+    assert_eq!(cluster.values(waiting), [1, 2, 3, 4, 5]);
+    cluster.network.withheld = None;
+    cluster.run(10_000);
+    assert_eq!(cluster.values(stalled), [1, 2, 3, 4, 5]);
+}
+
+#[test]
+fn receiver_that_gets_no_chunks_lets_other_replicas_have_their_transfers() {
+    assert_stalled_receiver_loses_its_turn(|it| matches!(it, TransferKind::Chunk { .. }));
+}
+
+#[test]
+fn receiver_that_gets_no_bodies_lets_other_replicas_have_their_transfers() {
+    assert_stalled_receiver_loses_its_turn(|it| matches!(it, TransferKind::Bodies { .. }));
 }
 
 #[test]
