@@ -117,6 +117,7 @@ impl Delivery {
                 self.holders.hold_message(slot);
             } else {
                 self.extras.requeued.insert(id);
+                self.extras.unclaimed_below = newest + 1;
             }
         }
         self.cursor = newest + 1;

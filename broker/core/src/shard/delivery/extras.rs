@@ -58,8 +58,8 @@ pub(super) struct Extras {
     /// The claims until all have arrived: a map from a run's first id to its last id and holder
     /// slot.
     pub(super) claimed: BTreeMap<u64, (u64, u32)>,
-    /// The ready messages from the cursor up to this id are ordered as if they were requeued,
-    /// because they precede a claimed one.
+    /// The id after the newest claimed message. The ready messages from the cursor up to this id
+    /// are ordered as if they were requeued.
     pub(super) unclaimed_below: u64,
     /// The number of messages that are being removed and are not in `checked_out`.
     pub(super) doomed: u64,
@@ -122,12 +122,11 @@ impl Extras {
     pub(super) fn requeue(&mut self, id: u64, was_sent: bool, queue: &Queue) {
         let rank = queue.messages.get(id).map(|it| queue.rank(it.band));
         match (queue.is_quorum(), rank) {
-            // An unsent redelivery returns to the front of the messages that had waited behind it.
-            (true, _) if !was_sent && !queue.has_levels && self.requeued.ends_after(id) => {
-                self.requeued.insert(id);
+            (true, Some(rank)) if !was_sent => {
+                let is_restored = id < self.unclaimed_below;
+                self.requeued.return_unsent(id, rank, is_restored);
             }
-            (true, Some(rank)) if !was_sent => self.requeued.insert_unsent(id, rank),
-            (true, _) => self.requeued.push(id),
+            (true, _) => self.requeued.return_sent(id),
             // In a classic queue, a requeued message returns to its position among the priorities.
             (false, Some(rank)) if queue.has_levels => self.levels.insert(rank, id),
             (false, _) => self.requeued.insert(id),

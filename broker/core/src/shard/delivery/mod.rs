@@ -544,7 +544,7 @@ impl Delivery {
             let (place, len) = (message.place, message.len);
             let Some(bytes) = context.bodies.get(place, len) else {
                 if !context.bodies.want(queue.id.0, id, place, len) {
-                    self.quarantine(id, message.delivery_count, requeued);
+                    self.quarantine(queue, id, message.delivery_count, requeued);
                     continue;
                 }
                 if !requeued {
@@ -584,10 +584,11 @@ impl Delivery {
 
     /// Removes the next message from the order of delivery. `is_held` is false for an auto-ack.
     #[inline]
-    fn advance(&mut self, id: u64, requeued: bool, is_held: bool) {
-        let extras = self.extras.allocated();
-        if extras.is_some_and(|it| requeued || !it.levels.is_empty() || it.groups.is_some()) {
-            self.advance_out_of_order(id, requeued, is_held);
+    fn advance(&mut self, queue: &Queue, id: u64, requeued: bool, is_held: bool) {
+        if self.extras.allocated().is_some_and(|it| {
+            requeued || !it.levels.is_empty() || it.groups.is_some() || id < it.unclaimed_below
+        }) {
+            self.advance_out_of_order(queue, id, requeued, is_held);
         } else {
             self.cursor = id + 1;
         }
@@ -595,9 +596,11 @@ impl Delivery {
 
     /// Like [`Self::advance`], if the delivery order may differ from the order of arrival.
     #[inline(never)]
-    fn advance_out_of_order(&mut self, id: u64, requeued: bool, is_held: bool) {
+    fn advance_out_of_order(&mut self, queue: &Queue, id: u64, requeued: bool, is_held: bool) {
         let extras = &mut *self.extras;
-        let was_listed = (requeued && extras.requeued.remove(id))
+        let is_redelivery = requeued || id < extras.unclaimed_below;
+        let keeps_place = is_held && queue.is_quorum();
+        let was_listed = (is_redelivery && extras.requeued.deliver(id, keeps_place))
             || (!extras.levels.is_empty() && extras.levels.remove(id));
         if let Some(groups) = &mut extras.groups {
             groups.delivered(id, is_held);
@@ -622,7 +625,7 @@ impl Delivery {
         let round = self.round_of(holder);
         self.seen = self.seen.max(id + 1);
         self.take_bytes(queue, id);
-        self.advance(id, requeued, holder.is_some());
+        self.advance(queue, id, requeued, holder.is_some());
         if holder.is_none() && !serve.logged {
             if requeued {
                 self.checked_out.remove(id);

@@ -6,6 +6,7 @@
 use std::ops::RangeInclusive;
 
 use crate::ids::{Holder, SessionId};
+use crate::shard::queue::Queue;
 
 use super::Delivery;
 use super::checked_out::{CheckedOut, State};
@@ -18,13 +19,19 @@ pub(super) const QUARANTINE: Holder = Holder {
 
 impl Delivery {
     /// Quarantines a message. `requeued` is whether it was requeued.
-    pub(super) fn quarantine(&mut self, id: u64, delivery_count: u16, requeued: bool) {
+    pub(super) fn quarantine(
+        &mut self,
+        queue: &Queue,
+        id: u64,
+        delivery_count: u16,
+        requeued: bool,
+    ) {
         self.forget_bytes();
         let (slot, _) = self.holders.enter(QUARANTINE);
         self.holders.hold_message(slot);
         self.held += 1;
         let state = State::Held(slot);
-        self.advance(id, requeued, true);
+        self.advance(queue, id, requeued, true);
         if let Some(groups) = self.groups_mut() {
             groups.interrupted(id);
         }

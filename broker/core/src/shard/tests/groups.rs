@@ -3,6 +3,7 @@
 mod batches;
 mod model;
 mod removals;
+mod unsent;
 
 use bytes::Bytes;
 use warren_cluster_core::ids::NodeId;
