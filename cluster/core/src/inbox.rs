@@ -108,6 +108,8 @@ pub enum Input<I, T> {
     Post { to: NodeId, bytes: Bytes },
     /// While memory is scarce, other nodes' batches for the unlogged queues are refused.
     MemoryAlarm { memory: bool },
+    /// The lane may move this many more bytes of unlogged messages, to free partly used pages.
+    Defragment { bytes: u64 },
     /// The measured free space of the file system that holds the log.
     FreeDisk { bytes: u64 },
     /// The free space that the operator wants publishes to leave.

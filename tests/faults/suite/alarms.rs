@@ -7,10 +7,10 @@ use lapin::Event;
 use tokio::runtime::Runtime;
 
 use crate::Context;
-use crate::admin::ends_with;
-use crate::broker::Node;
-use crate::client::{Client, Kind, event};
-use crate::flood::Flood;
+use crate::admin::{ends_with, rabbitmqctl};
+use crate::broker::{Node, Running};
+use crate::client::{Client, Kind, answer, event};
+use crate::flood::{Flood, body};
 use crate::{http, system};
 
 /// The time in which an alarm must be raised or cleared.
@@ -65,8 +65,8 @@ async fn fill_and_empty_memory(node: &Node) -> Result<()> {
     let mut flood = Flood::start(&publisher, QUEUE, MESSAGES_MAX, BODY_BYTES);
     let reason = flood.blocked().await?;
     ensure!(reason == "low on memory", "blocked: {reason}");
-    let body = health_becomes(node, 503)?;
-    ensure!(body.contains("\"memory\""), "health says {body}");
+    let found = health_becomes(node, 503)?;
+    ensure!(found.contains("\"memory\""), "health says {found}");
     await_output(node, &["cluster", "status", "--json"], "memory-alarm")?;
     await_output(
         node,
@@ -83,6 +83,54 @@ async fn fill_and_empty_memory(node: &Node) -> Result<()> {
     println!("blocked after {sent} messages of 64 KiB, unblocked when they were consumed");
     publisher.close().await?;
     consumer.close().await
+}
+
+pub(crate) fn memory_alarm_clears_when_one_of_two_interleaved_queues_is_purged(
+    context: &Context,
+    runtime: &Runtime,
+) -> Result<()> {
+    let node = Node::new(context, "memory-fragments")?;
+    let running = node.start()?;
+    runtime.block_on(purge_one_of_two_queues(&node, &running))?;
+    running.stop()
+}
+
+async fn purge_one_of_two_queues(node: &Node, running: &Running) -> Result<()> {
+    const QUEUES: [&str; 2] = ["kept", "purged"];
+    const MESSAGES: u64 = 30_000;
+    const BODY_BYTES: usize = 1500;
+    let client = Client::connect(&node.uri()).await?;
+    for queue in QUEUES {
+        client.declare(queue, Kind::Transient).await?;
+    }
+    for number in 0..MESSAGES {
+        let body = body(number, BODY_BYTES);
+        client.send(QUEUES[0], &body).await?;
+        match number % 16 {
+            15 => client.publish(QUEUES[1], &body).await?,
+            _ => drop(client.send(QUEUES[1], &body).await?),
+        }
+    }
+    // The node gets below this limit only if many of the purged bytes return to the system.
+    let limit = running.memory_peak_bytes()? - MESSAGES * BODY_BYTES as u64 / 3;
+    let purge = client
+        .channel
+        .queue_purge(QUEUES[1].into(), Default::default());
+    answer("queue.purge-ok", purge).await?;
+    rabbitmqctl(
+        node,
+        &format!("set_vm_memory_high_watermark absolute {limit}"),
+    )?;
+    health_becomes(node, 200)?;
+    let check = |number, found: &[u8]| {
+        ensure!(
+            found == body(number, BODY_BYTES),
+            "message {number} differs"
+        );
+        Ok(())
+    };
+    client.drain(QUEUES[0], MESSAGES, check).await?;
+    client.close().await
 }
 
 pub(crate) fn disk_alarm_blocks_only_publishers(

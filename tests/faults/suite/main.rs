@@ -171,6 +171,7 @@ const GATE: &[(&str, Test)] = tests![
     backlog::restart_with_backlog,
     backlog::backlog_beyond_memory,
     alarms::memory_alarm_blocks_only_publishers,
+    alarms::memory_alarm_clears_when_one_of_two_interleaved_queues_is_purged,
     full_disk::disk_alarm_comes_before_the_disk_is_full,
     full_disk::dead_letters_move_on_a_full_disk,
     full_disk::full_disk_blocks_and_loses_nothing,

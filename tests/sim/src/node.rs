@@ -423,7 +423,9 @@ impl Node {
             self.push(Input::MemoryAlarm { memory });
             self.alarm(memory.then_some(LOW_ON_MEMORY));
         }
-        if !memory {
+        if memory {
+            self.push(Input::Defragment { bytes: 64 << 10 });
+        } else {
             self.follow_disk_alarm(now);
         }
     }

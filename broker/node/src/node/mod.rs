@@ -332,15 +332,17 @@ async fn watch_alarms(broker: Arc<Broker>, mut disks: DiskWatch) {
         self_check.check_node(&broker);
         let (began, resident) = (Instant::now(), broker.resident());
         let heap = Heap::measure(resident);
-        let is_urgent = broker.alarms().memory || trims.is_urgent(heap, broker.limits().memory);
+        let has_alarm = broker.alarms().memory;
+        let is_urgent = has_alarm || trims.is_urgent(heap, broker.limits().memory);
         if !trims.is_due(began, heap, is_urgent) {
             continue;
         }
-        let trim = move || alarms::give_back(resident);
+        let trim = move || alarms::give_back(resident, has_alarm);
         // Ignore a failed trim, because alarms must be checked for as long as the node runs.
         let _ = spawn_blocking(trim).await;
         let ended = Instant::now();
         broker.check_alarms();
+        broker.defragment_during_alarm();
         trims.checked(began, ended, Heap::measure(broker.resident()));
     }
 }

@@ -92,6 +92,18 @@ impl Broker {
         }
     }
 
+    /// During a memory alarm, lets the lane move some transient messages together, so that the
+    /// allocator can return their pages. Call this after the allocator has returned its free pages.
+    pub fn defragment_during_alarm(&self) {
+        if self.alarms().memory {
+            let available = self.resources.available_memory();
+            let bytes = self
+                .limits()
+                .defragmentation_bytes(self.resident(), available);
+            self.lane().submit(&mut vec![Input::Defragment { bytes }]);
+        }
+    }
+
     fn update_alarms(&self, check: &AlarmCheck<'_>) {
         let mut measured = memory::resident_bytes();
         let is_over = measured

@@ -106,6 +106,13 @@ impl Limits {
         (self.memory.saturating_sub(readings.resident) / 4).max(INTAKE_BYTES_MIN)
     }
 
+    /// The bytes of transient messages that may be copied until the next measurement. Copies need
+    /// memory before they free any, so they stop halfway between the limit and `available`.
+    pub(super) fn defragmentation_bytes(self, resident: u64, available: u64) -> u64 {
+        let ceiling = self.memory.min(available).midpoint(available);
+        (self.memory / 32).min(ceiling.saturating_sub(resident))
+    }
+
     /// The alarms that follow from `readings`, given those that were raised before.
     pub(crate) fn judge(self, readings: Readings, before: Alarms) -> Alarms {
         let log = readings.log;
@@ -157,9 +164,11 @@ impl Intake {
 const WASTE_BYTES: u64 = 32 * 1024 * 1024;
 
 /// Returns the allocator's free memory to the system, if it is more than `WASTE_BYTES` and an
-/// eighth of the resident memory. This is too slow for a thread of the runtime.
-pub fn give_back(resident: u64) {
-    warren_platform::memory::trim(WASTE_BYTES.max(resident / 8));
+/// eighth of the resident memory. During a memory alarm, any amount may end the alarm. This is too
+/// slow for a thread of the runtime.
+pub fn give_back(resident: u64, has_alarm: bool) {
+    let worthwhile = WASTE_BYTES.max(resident / 8);
+    warren_platform::memory::trim(if has_alarm { 0 } else { worthwhile });
 }
 
 /// The free bytes of the disk that holds `folder`. This blocks on the disk.
@@ -170,6 +179,13 @@ pub fn disk_free(folder: &Path) -> std::io::Result<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn defragmentation_stops_well_before_the_memory_runs_out() {
+        let limits = Limits::new(MemoryLimit::Absolute(640), 0, 1000);
+        let allowed = [650, 815, 820, 990].map(|it| limits.defragmentation_bytes(it, 1000));
+        assert_eq!(allowed, [20, 5, 0, 0]);
+    }
 
     #[test]
     fn only_a_disk_alarm_blocks_the_session_of_a_link() {

@@ -77,6 +77,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 }
                 Input::Post { to, bytes } => self.post(to, bytes, outputs),
                 Input::MemoryAlarm { memory } => self.set_memory_alarm(memory),
+                Input::Defragment { bytes } => self.store.log.defragment_memory(bytes),
                 Input::FreeDisk { bytes } => self.set_free_disk(bytes),
                 Input::FreeDiskLimit { bytes } => self.store.log.set_free_disk_limit(bytes),
                 Input::Erase { file } => self.erase(file),

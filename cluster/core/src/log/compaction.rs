@@ -15,8 +15,6 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
 
-use bytes::Bytes;
-
 use crate::ids::{BodyLocation, SegmentId, ShardId};
 use crate::log::check::check;
 use crate::log::damage::CorruptBody;
@@ -214,10 +212,11 @@ impl Log {
     /// Whether [`Log::copy_live_bodies`] has work to do.
     #[must_use]
     pub fn wants_copying(&self) -> bool {
-        match &self.copies.victim {
+        let for_disk = match &self.copies.victim {
             Some(victim) => victim.can_progress(self.compacted.durable(), self.takes_copies()),
-            None => self.copies.needs_check || self.store.memory.has_sparse(),
-        }
+            None => self.copies.needs_check,
+        };
+        for_disk || self.store.memory.wants_packing()
     }
 
     /// Does one bounded step of compaction, for sparse segments and for sparse entries in memory.
@@ -344,31 +343,15 @@ impl Log {
         &mut self,
         live: &mut impl FnMut(ShardId, u64, RangeInclusive<u64>, &mut Vec<LiveRef>),
     ) {
-        let (mut found, mut copied) = (Vec::new(), 0);
-        let before = self.copies.fresh.len();
-        while copied < BYTES_PER_STEP
-            && self.copies.fresh.len() - before < REFS_PER_STEP
-            && let Some((segment, runs)) = self.store.memory.next_sparse()
-        {
-            for run in runs {
-                live(run.shard, run.key, run.min..=run.max, &mut found);
-                for live in found.drain(..).filter(|live| live.place.segment == segment) {
-                    let Some(bytes) = self.store.memory.get(live.place, live.len) else {
-                        continue;
-                    };
-                    copied += u64::from(live.len);
-                    let to = self.store.memory.insert(Bytes::copy_from_slice(&bytes));
-                    self.copies.fresh.push(to);
-                    self.events.push_back(Event::Relocate(Relocation {
-                        shard: run.shard,
-                        key: run.key,
-                        id: live.id,
-                        from: live.place,
-                        to,
-                    }));
-                }
-            }
+        if let Some((block, moved)) = self.store.memory.pack(live) {
+            self.copies.fresh.push(block);
+            self.events.extend(moved.into_iter().map(Event::Relocate));
         }
+    }
+
+    /// Lets compaction look at `bytes` of the entries in memory, and move their bodies together.
+    pub fn defragment_memory(&mut self, bytes: u64) {
+        self.store.memory.defragment(bytes);
     }
 
     /// Appends more copies, and requests the bodies that must be read first.

@@ -3,12 +3,16 @@
 //! Invariants:
 //! - An applied entry is freed as soon as it has no live bodies.
 //! - The table is no longer than the peak number of entries, and is empty if there are none.
-//! - An entry that is less than a quarter live is listed once for compaction.
+//! - An entry that is less than a quarter live is listed once for compaction ([`packing`]).
+
+mod packing;
+
+use std::ops::Range;
 
 use bytes::Bytes;
 
 use crate::ids::{BodyLocation, SegmentId, ShardId};
-use crate::log::runs::{Run, Runs};
+use crate::log::runs::Runs;
 
 /// Entries below this size are not compacted.
 const SPARSE_BYTES: usize = 4096;
@@ -22,6 +26,12 @@ pub(super) struct Memory {
     held: usize,
     bytes: u64,
     sparse: Vec<u32>,
+    /// The slots that the current defragmentation has not visited yet.
+    unvisited: Range<u32>,
+    /// The bytes that it may still visit until the driver allows more.
+    allowance: u64,
+    /// The bytes of the references that were released since it began, apart from the moved ones.
+    released_bytes: i64,
 }
 
 #[derive(Default)]
@@ -33,6 +43,8 @@ struct Slot {
     fresh: bool,
     listed: bool,
     used: bool,
+    /// The bodies were copied from other entries, so their ids can be far apart.
+    packed: bool,
     runs: Runs,
 }
 
@@ -88,7 +100,12 @@ impl Memory {
             debug_assert!(slot.used);
             slot.live_bytes += u64::from(len);
             slot.live_count += 1;
-            slot.runs.note(shard, key, id);
+            if slot.packed {
+                slot.runs.note_exactly(shard, key, id);
+                self.released_bytes -= i64::from(len);
+            } else {
+                slot.runs.note(shard, key, id);
+            }
         }
     }
 
@@ -98,6 +115,7 @@ impl Memory {
             debug_assert!(slot.live_count > 0);
             slot.live_bytes = slot.live_bytes.saturating_sub(u64::from(len));
             slot.live_count = slot.live_count.saturating_sub(1);
+            self.released_bytes = self.released_bytes.saturating_add(len.into());
             self.settle(number);
         }
     }
@@ -120,27 +138,9 @@ impl Memory {
         *slot = Slot::default();
         self.held -= 1;
         if self.held == 0 {
-            self.slots = Vec::new();
-            self.free = Vec::new();
-            self.sparse = Vec::new();
+            *self = Self::default();
         } else {
             self.free.push(number);
         }
-    }
-
-    pub(super) fn has_sparse(&self) -> bool {
-        !self.sparse.is_empty()
-    }
-
-    /// The next sparse entry, and the id ranges of the messages that may be live in it.
-    pub(super) fn next_sparse(&mut self) -> Option<(SegmentId, Vec<Run>)> {
-        while let Some(number) = self.sparse.pop() {
-            if let Some(slot) = self.slots.get(number as usize)
-                && slot.listed
-            {
-                return Some((SegmentId::memory(number), slot.runs.merged()));
-            }
-        }
-        None
     }
 }

@@ -65,6 +65,23 @@ impl Runs {
         });
     }
 
+    /// Like [`Self::note`], but no run covers an id that was not noted.
+    pub(super) fn note_exactly(&mut self, shard: ShardId, key: u64, id: u64) {
+        match self.list.last_mut() {
+            Some(last) if last.is_of(shard, key) && last.max + 1 == id => last.max = id,
+            _ => self.list.push(Run {
+                shard,
+                key,
+                min: id,
+                max: id,
+            }),
+        }
+    }
+
+    pub(super) fn unmerged(&self) -> Vec<Run> {
+        self.list.clone()
+    }
+
     /// One run per shard and queue, sorted.
     pub(super) fn merged(&self) -> Vec<Run> {
         let mut list = self.list.clone();
