@@ -6,13 +6,10 @@
 //! Invariant: only sessions with many bytes in flight are counted, and they report in large
 //! increments, so other sessions have no overhead.
 
-use std::hash::{BuildHasher, Hash};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::collections::BTreeMap;
+use std::sync::{Arc, MutexGuard, PoisonError};
 
 use warren_cluster_core::ids::ShardId;
-
-use crate::topology::Seed;
 
 /// A session's limit of bytes in flight while one of its quotas is exceeded.
 pub const THROTTLED_BYTES: usize = 64 * 1024;
@@ -21,12 +18,9 @@ pub const THROTTLED_BYTES: usize = 64 * 1024;
 pub const STEP_BYTES: usize = 256 * 1024;
 /// The quota of bytes in flight for each user, vhost and shard.
 const SHARE_BYTES_MAX: usize = 128 << 20;
-/// The number of counters into which users, vhosts and shards are hashed. Two keys with the same
-/// counter slow each other, which is rare because few keys are busy.
-const SUMS: usize = 4096;
 
 /// The user, vhost or shard to which a quota applies.
-#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum QuotaKey {
     User(Arc<str>),
     Vhost(Arc<str>),
@@ -34,10 +28,14 @@ enum QuotaKey {
 }
 
 /// The quota counters of a node.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct PublishQuotas {
-    sums: Box<[AtomicUsize]>,
-    seed: Seed,
+    /// The bytes of the keys that have a charge.
+    #[expect(
+        clippy::disallowed_types,
+        reason = "the sessions of all threads share the sums, and lock them only for a few lookups"
+    )]
+    sums: std::sync::Mutex<BTreeMap<QuotaKey, usize>>,
 }
 
 /// The user and the vhost of a publishing session.
@@ -57,24 +55,8 @@ pub struct QuotaCharge {
 }
 
 impl PublishQuotas {
-    /// Creates empty counters. `seed` differs between nodes, so that a client cannot choose a name
-    /// that shares a counter.
-    #[must_use]
-    pub fn new(seed: u64) -> Self {
-        Self {
-            sums: (0..SUMS).map(|_| AtomicUsize::new(0)).collect(),
-            seed: Seed(seed),
-        }
-    }
-
-    fn sum(&self, of: &QuotaKey) -> &AtomicUsize {
-        &self.sums[self.seed.hash_one(of) as usize % SUMS]
-    }
-}
-
-impl Default for PublishQuotas {
-    fn default() -> Self {
-        Self::new(0)
+    fn sums(&self) -> MutexGuard<'_, BTreeMap<QuotaKey, usize>> {
+        self.sums.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -96,8 +78,9 @@ impl PublisherKey {
             self.user.clone(),
             self.vhost.clone(),
         ];
+        let mut sums = self.shares.sums();
         for of in &of {
-            self.shares.sum(of).fetch_add(bytes, Ordering::Relaxed);
+            *sums.entry(of.clone()).or_default() += bytes;
         }
         let shares = Arc::clone(&self.shares);
         QuotaCharge { shares, of, bytes }
@@ -108,9 +91,11 @@ impl QuotaCharge {
     /// The first exceeded quota, as `connection.blocked` names it.
     #[must_use]
     pub fn full(&self) -> Option<String> {
-        let is_full =
-            |of: &&QuotaKey| self.shares.sum(of).load(Ordering::Relaxed) > SHARE_BYTES_MAX;
-        Some(match self.of.iter().find(is_full)? {
+        let sums = self.shares.sums();
+        let is_full = |of: &&QuotaKey| sums.get(of).is_some_and(|it| *it > SHARE_BYTES_MAX);
+        let full = self.of.iter().find(is_full)?;
+        drop(sums);
+        Some(match full {
             QuotaKey::User(name) => format!("user '{name}'"),
             QuotaKey::Vhost(name) => format!("vhost '{name}'"),
             QuotaKey::Shard(shard) => format!("shard {shard}"),
@@ -120,8 +105,12 @@ impl QuotaCharge {
 
 impl Drop for QuotaCharge {
     fn drop(&mut self) {
+        let mut sums = self.shares.sums();
         for of in &self.of {
-            self.shares.sum(of).fetch_sub(self.bytes, Ordering::Relaxed);
+            match sums.get_mut(of) {
+                Some(sum) if *sum > self.bytes => *sum -= self.bytes,
+                _ => _ = sums.remove(of),
+            }
         }
     }
 }
@@ -149,5 +138,21 @@ mod tests {
         );
         drop((first, second));
         assert_eq!(behind.full(), None);
+    }
+
+    #[test]
+    fn exceeded_quota_slows_none_of_many_other_names() {
+        let shares = Arc::new(PublishQuotas::default());
+        let charge = |name: String, shard, bytes| {
+            let name = Arc::from(name);
+            PublisherKey::new(&shares, &name, &name).count(ShardId(shard), bytes)
+        };
+        let greedy = charge("greedy".to_owned(), 0, 2 * SHARE_BYTES_MAX);
+        assert!(greedy.full().is_some());
+        for other in 1..20_000 {
+            assert_eq!(charge(other.to_string(), other, 1).full(), None);
+        }
+        drop(greedy);
+        assert!(shares.sums().is_empty());
     }
 }

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use warren_broker_core::client::{ChannelLimit, MemoryBudget, SessionOptions};
-use warren_broker_core::dispatch::publish_quotas::PublishQuotas;
 use warren_broker_core::endpoint::{EndpointOptions, Interceptors};
 use warren_config::Config;
 
@@ -11,7 +10,7 @@ use super::alarms::Limits;
 use super::logins::Logins;
 use super::quotas::NodeQuotas;
 use super::resources::limits;
-use super::{Broker, events, random};
+use super::{Broker, events};
 
 /// Partial messages and open transactions may use one part in `BUDGET_PARTS` of the memory
 /// watermark before clients wait for each other. One connection may use one part in `OWN_PARTS`.
@@ -55,7 +54,6 @@ fn session_options(config: &Config, cluster_name: &str, limits: Limits) -> Sessi
         counts_nack: config.channels.delivery_limit_counts_nack,
         max_message_size: config.max_message_size,
         clock: events::now_millis,
-        shares: Arc::new(PublishQuotas::new(random())),
         default_quotas: config.limits.quotas,
         ..EndpointOptions::default()
     };
