@@ -100,7 +100,7 @@ impl Shard {
                 Command::Reserve { queue, reserved } => self.reserve(queue, reserved, context),
                 Command::Activate { queue, holder } => self.set_active(queue, holder, context),
                 Command::DeliveryMarks { queue, below } => self.apply_marks(queue, below, context),
-                Command::Dead(dead) => self.apply_dead(dead, meta.time, context),
+                Command::Dead(dead) => self.apply_dead(dead, meta, context),
                 Command::Stream(it) => self.apply_stream(it, locate(&reader, it), meta, context)?,
                 Command::RejectPublish { queue, message } => {
                     let body = (locate(&reader, message), message.len());

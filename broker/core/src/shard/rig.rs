@@ -27,6 +27,7 @@ pub(crate) struct Entry {
     pub(crate) payload: Bytes,
     pub(crate) commands: u32,
     pub(crate) time: Time,
+    term: Term,
 }
 
 /// Keeps every entry, and counts references.
@@ -56,6 +57,7 @@ pub(crate) struct Rig {
     pub(crate) effects: Vec<Effect>,
     pub(crate) saving: Option<Chunks>,
     pub(crate) now: Now,
+    pub(crate) term: Term,
     proposals: Batch,
     pub(crate) busy_shards: usize,
     pub(crate) pacing: Pacing<'static>,
@@ -120,6 +122,7 @@ impl Rig {
                 mono: Instant(7_000),
                 wall: Time(1_000_000),
             },
+            term: Term(1),
             proposals: Batch::default(),
             busy_shards: 1,
             pacing: Pacing::default(),
@@ -136,7 +139,7 @@ impl Rig {
             .map(|out| out as &mut dyn CheckpointWriter);
         let mut context = Context {
             now: self.now,
-            leadership: Some(Term(1)),
+            leadership: Some(self.term),
             bodies: &mut self.store,
             effects: &mut self.effects,
             proposals: &mut self.proposals,
@@ -259,6 +262,7 @@ impl Rig {
             payload,
             commands,
             time: self.now.wall,
+            term: self.term,
         });
     }
 
@@ -415,7 +419,7 @@ impl Rig {
 fn meta(index: usize, entry: &Entry) -> ApplyMeta {
     ApplyMeta {
         index: Index(index as u64),
-        term: Term(1),
+        term: entry.term,
         time: entry.time,
         commands: entry.commands,
         place: BodyLocation {

@@ -2,7 +2,7 @@
 //! them once all copies have arrived.
 
 use warren_cluster_core::ids::{BodyLocation, Time};
-use warren_cluster_core::machine::Context;
+use warren_cluster_core::machine::{ApplyMeta, Context};
 
 use crate::discards::Discard;
 use crate::ids::{MessageId, QueueId};
@@ -11,6 +11,7 @@ use crate::shard::Shard;
 use crate::shard::backup::Leaving;
 use crate::shard::command::id_runs::Runs;
 use crate::shard::command::{DeadCommand, Target, Targets};
+use crate::shard::dead_letter::outbox::EPOCH_NUMBERS_SINCE;
 use crate::shard::dead_letter::pending::Urgency;
 use crate::shard::delivery::Delivery;
 use crate::shard::effect::{DeathReason, Effect};
@@ -19,7 +20,7 @@ impl Shard {
     pub(in crate::shard) fn apply_dead(
         &mut self,
         command: DeadCommand<'_>,
-        now: Time,
+        meta: &ApplyMeta,
         context: &mut Context<'_, Effect>,
     ) {
         match command {
@@ -27,13 +28,18 @@ impl Shard {
                 queue,
                 reason,
                 runs,
-            } => self.die(queue, runs, (reason, now), context),
+            } => self.die(queue, runs, (reason, meta.time), context),
             DeadCommand::Route {
                 queue,
                 message,
                 head,
                 to,
-            } => self.post((queue, message), head, to, now, context),
+            } => {
+                if self.options.logged && self.versions.cluster >= EPOCH_NUMBERS_SINCE {
+                    self.outbox.skip_lost_numbers(meta.term);
+                }
+                self.post((queue, message), head, to, meta.time, context);
+            }
             DeadCommand::Arrived { at, upto } => self.arrived(at, upto, context),
         }
     }

@@ -6,7 +6,8 @@
 //! sequence number of each sender and ignores duplicates (rule 9).
 //!
 //! Invariants:
-//! - Sequence numbers increase even after a replica is lost, because they start from the time.
+//! - Sequence numbers increase even after a forced recovery, because they then start from its
+//!   epoch. Before [`EPOCH_NUMBERS_SINCE`], that relies on the time.
 //! - `dead_letters` is bounded by the leader's limit on dead letters in flight.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -15,7 +16,7 @@ use std::ops::Bound;
 use bytes::Bytes;
 use smallvec::SmallVec;
 use warren_cluster_core::broken;
-use warren_cluster_core::ids::{ShardId, Time};
+use warren_cluster_core::ids::{ShardId, Term, Time};
 use warren_cluster_core::machine::Malformed;
 use warren_cluster_core::read::Reader;
 
@@ -25,6 +26,12 @@ use crate::shard::command::Target;
 /// `1 << NUMBERS_BITS` dead letters can be numbered per millisecond before the numbers overtake the
 /// clock.
 const NUMBERS_BITS: u32 = 14;
+/// The cluster version from which a recovered shard's numbers start from its epoch.
+pub(super) const EPOCH_NUMBERS_SINCE: u32 = 6;
+/// The numbers of recovered shards have this bit, which no number from a clock reaches.
+const RECOVERED: u64 = 1 << 63;
+/// Epochs count seconds, and this many bits number the dead letters of each.
+const EPOCH_NUMBERS_BITS: u32 = 31;
 /// The size of an encoded dead letter without its queues and its head.
 const FIXED_BYTES: usize = 36;
 
@@ -77,6 +84,15 @@ impl Outbox {
     /// The size of the dead letters in a checkpoint.
     pub(in crate::shard) fn bytes(&self) -> u64 {
         self.bytes
+    }
+
+    /// Skips all numbers that the shard may have used before the forced recovery that has begun the
+    /// epoch of `term`. The entries that the recovery has lost may have had any time.
+    pub(super) fn skip_lost_numbers(&mut self, term: Term) {
+        if let Ok(epoch @ 1..) = u32::try_from(term.epoch()) {
+            let first = RECOVERED | u64::from(epoch) << EPOCH_NUMBERS_BITS;
+            self.last = self.last.max(first);
+        }
     }
 
     /// Adds a message's dead letters, one per target, and returns their number.

@@ -2,14 +2,16 @@
 //! bodies.
 
 use bytes::Bytes;
-use warren_cluster_core::ids::ShardId;
+use warren_cluster_core::ids::{ShardId, Term, Time};
 use warren_cluster_core::machine::Allowance;
 
 use super::queue_of;
 use crate::definitions::{DeadLetterTarget, Deduplication, QueueOptions};
 use crate::ids::{MessageId, QueueId, SessionId, Token};
+use crate::shard::command::Target;
+use crate::shard::dead_letter::outbox::Outbox;
 use crate::shard::effect::Effect;
-use crate::shard::input::Input;
+use crate::shard::input::{Input, QueueConfig};
 use crate::shard::rig::Rig;
 
 /// Creates a queue that dead-letters all messages immediately.
@@ -355,4 +357,51 @@ fn dead_letters_stay_within_the_allowance_of_a_full_disk() {
         910,
         "the rest, once there is room"
     );
+}
+
+/// The number of the first dead letter of an empty shard with this term and time.
+fn first_number(cluster_version: u32, term: Term, time: Time) -> u64 {
+    let mut rig = Rig::new(true);
+    (rig.term, rig.now.wall) = (term, time);
+    let queue = queue_of(0);
+    die_into(&mut rig, queue, Some("dead"));
+    let config = QueueConfig {
+        cluster_version,
+        ..QueueConfig::default()
+    };
+    let other = queue_of(1);
+    rig.input(Input::Create {
+        queue: other,
+        config,
+    });
+    rig.commit();
+    let target = Target::from(ShardId(2));
+    rig.input(Input::Route {
+        dropped: 0,
+        queue,
+        message: MessageId(1),
+        head: Bytes::new(),
+        to: [(target, vec![other])].into(),
+    });
+    rig.commit();
+    let mut letters = rig.shard.outbox.for_target(target, 0);
+    letters.next().expect("is routed").0
+}
+
+#[test]
+fn dead_letters_of_a_recovered_shard_are_new_however_far_its_lost_time_was_ahead() {
+    let (now, far_ahead) = (Time(1_800_000_000_000), Time(4_000_000_000_000));
+    let recovered_after = |seconds: u64| Term((now.0 / 1000 + seconds) << 20);
+    let mut target = Outbox::default();
+    for (term, time) in [
+        (Term(7), far_ahead),
+        (recovered_after(0), now),
+        (recovered_after(2), far_ahead),
+        (recovered_after(4), now),
+    ] {
+        let number = first_number(6, term, time);
+        assert!(target.take(ShardId(1), number), "term {term}");
+    }
+    let before_upgrade = first_number(5, recovered_after(0), now);
+    assert_eq!(before_upgrade, first_number(5, Term(7), now));
 }
