@@ -28,7 +28,7 @@ use crate::names::beside_queue;
 const UPDATE_MILLIS: u64 = 200;
 const LOCK_RETRY_MILLIS: u64 = 500;
 const LOCK_TRIES_MAX: u32 = 60;
-/// The minimum pause before all bindings are sent again, per [`REPEAT_BINDINGS`] of them.
+/// The pause before all bindings are sent again, per [`REPEAT_BINDINGS`] of them.
 const REPEAT_MILLIS: u64 = 60_000;
 const REPEAT_BINDINGS: usize = 1000;
 
@@ -56,10 +56,8 @@ pub(super) struct Mirror {
     bound: Bindings,
     /// The generation of the federated exchange that `bound` was computed from.
     generation: Option<u64>,
-    /// The upstream exchange may have been deleted with the bindings, which no broker reports.
-    /// The signs are a link without deliveries, or a new binding, whose messages would hide that.
-    may_lack_bindings: bool,
-    /// The earliest time at which all bindings are sent again.
+    /// When all bindings are sent again. No broker reports that one of them was deleted, and the
+    /// deliveries of the others would hide that.
     repeat_at: Instant,
 }
 
@@ -77,7 +75,6 @@ impl Mirror {
             suffix: "",
             bound: Bindings::new(),
             generation: None,
-            may_lack_bindings: false,
             repeat_at: Instant::default(),
         }
     }
@@ -230,14 +227,9 @@ impl Mirror {
         }
         self.due_at = cx.after(UPDATE_MILLIS);
         self.copy_changes(facts, cx.topology, |method| connection.send(method));
-        if self.may_lack_bindings && cx.is_due(self.repeat_at) {
+        if cx.is_due(self.repeat_at) {
             self.copy_all(facts, cx, |method| connection.send(method));
         }
-    }
-
-    /// Schedules a repetition of all bindings, because the link has had no deliveries for a while.
-    pub(super) fn note_idle(&mut self) {
-        self.may_lack_bindings = true;
     }
 
     /// Sends a bind for every binding.
@@ -246,7 +238,6 @@ impl Mirror {
         self.copy_changes(facts, cx.topology, send);
         let pauses = self.bound.len().div_ceil(REPEAT_BINDINGS).max(1) as u64;
         self.repeat_at = cx.now.mono.plus_millis(pauses * REPEAT_MILLIS);
-        self.may_lack_bindings = false;
     }
 
     /// Sends the binds and unbinds for all changes since the last call.
@@ -266,7 +257,6 @@ impl Mirror {
         let binds = wanted.difference(&self.bound).map(|it| (true, it));
         let unbinds = self.bound.difference(&wanted).map(|it| (false, it));
         for (is_bind, (key, arguments)) in binds.chain(unbinds) {
-            self.may_lack_bindings |= is_bind;
             let (routing_key, arguments) = (key.as_short_str(), Table::from_raw(arguments));
             let nowait = false;
             send(&match is_bind {

@@ -341,9 +341,8 @@ impl Source {
         self.idle_periods += u32::from(is_empty && self.consumer == Consumer::Active);
         if self.idle_periods >= IDLE_PERIODS {
             self.idle_periods = 0;
-            match &mut self.mirror {
-                Some(mirror) => mirror.note_idle(),
-                None => self.setup.bind_again(&mut self.connection, facts),
+            if self.mirror.is_none() {
+                self.setup.bind_again(&mut self.connection, facts);
             }
         }
         let may_count = self.consumer == Consumer::Active || (keeps_queue && self.can_consume());

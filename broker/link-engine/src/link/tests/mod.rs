@@ -222,12 +222,12 @@ fn exchange_link_repairs_its_upstream_without_a_delay_but_not_repeatedly() {
 }
 
 #[test]
-fn exchange_link_with_deliveries_repeats_its_bindings_once_after_a_new_one() {
+fn exchange_link_repeats_its_bindings_every_minute_although_it_has_deliveries() {
     let mut rig = federated();
     rig.bind(b"one");
-    for binds in [1, 2, 2, 2] {
+    for binds in [1, 2, 2, 3] {
         rig.source.deliver(None);
-        rig.run_for(40_000);
+        rig.run_for(35_000);
         assert_eq!(rig.source.exchange_binds, binds);
     }
 }
