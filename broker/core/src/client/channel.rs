@@ -45,7 +45,7 @@ impl Channel {
         let (endpoint, producer) = (&mut client.endpoint, &mut self.producer);
         let (mut publish, key) = (*publish, publish.routing_key);
         if let Some(lookups) = &client.lookups
-            && endpoint.names_queue(publish.exchange, key, cx)
+            && endpoint.names_queue(publish.exchange, cx)
         {
             let results = &mut producer.lookups;
             results.clone_from(&lookups.results);

@@ -20,12 +20,18 @@ use crate::shard::effect::{Effect, Reply};
 pub(super) fn handle_event(session: &mut impl Handler, event: Event, cx: &mut StepContext<'_, '_>) {
     let client = session.client_mut();
     match event {
-        Event::Done { number, outcome } => batch_done(session, number, outcome, cx),
+        Event::Done { number, outcome } => {
+            if !client.endpoint.defers_outcome(number, outcome) {
+                batch_done(session, number, outcome, cx);
+            }
+            report_deferred_batches(session, cx);
+        }
         Event::ConfirmedEarly { number } => {
             for run in client.endpoint.publisher.confirm_early(number) {
                 session.published(&run, false);
             }
             session.batch_done(number, Outcome::Stored, cx);
+            report_deferred_batches(session, cx);
         }
         Event::Shard(effect) => handle_effect(session, effect, cx),
         Event::Committed { token, committed } => {
@@ -252,6 +258,13 @@ fn respond(
         }
     } else if let Some(result) = client.resume_operation(token, response, cx) {
         session.operation_done(token, result, cx);
+    }
+}
+
+#[inline]
+pub(super) fn report_deferred_batches(session: &mut impl Handler, cx: &mut StepContext<'_, '_>) {
+    while let Some(number) = session.client_mut().endpoint.take_stored_batch(cx) {
+        batch_done(session, number, Outcome::Stored, cx);
     }
 }
 

@@ -93,7 +93,7 @@ impl<P> Client<P> {
             return false;
         }
         let (endpoint, key) = (&self.endpoint, publish.routing_key);
-        if !endpoint.names_queue(publish.exchange, key, cx) {
+        if !endpoint.names_queue(publish.exchange, cx) {
             return true;
         }
         let none = RemoteLookups::default();

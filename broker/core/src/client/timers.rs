@@ -88,7 +88,10 @@ pub(super) fn run(session: &mut impl Handler, cx: &mut StepContext<'_, '_>) {
 /// Resumes waiting input if the lease on the definitions was renewed.
 fn poll_definitions(session: &mut impl Handler, cx: &mut StepContext<'_, '_>) {
     match session.client_mut().endpoint.poll_definitions(cx) {
-        Ok(true) => session.wake(cx),
+        Ok(true) => {
+            super::events::report_deferred_batches(session, cx);
+            session.wake(cx);
+        }
         Ok(false) => {}
         Err(error) => session.report(error, Cause::Other, cx),
     }

@@ -95,7 +95,7 @@ pub struct Publisher {
     /// A quota was exceeded, and has now fallen below its limit.
     is_freed: bool,
     /// An estimate of the bytes that this step will add to batches.
-    size_hint: usize,
+    size_hint: u32,
 }
 
 impl Publisher {
@@ -195,7 +195,7 @@ impl Publisher {
     /// Starts a step. The size of its input is a good estimate for its batches.
     #[inline]
     pub fn begin(&mut self, input_bytes: usize) {
-        self.size_hint = input_bytes.min(BATCH_BYTES);
+        self.size_hint = input_bytes.min(BATCH_BYTES) as u32;
     }
 
     /// Appends the command that `write` encodes to the shard's open batch. Returns the batch's
@@ -217,7 +217,7 @@ impl Publisher {
                 } else {
                     self.size_hint.min(1024)
                 };
-                self.begin_batch(shard, room)
+                self.begin_batch(shard, room as usize)
             }
         };
         let number = self.write(at, run, write);
@@ -320,17 +320,19 @@ impl Publisher {
         }
     }
 
-    /// Appends a copy of a message, whose loss does not concern the client.
+    /// Appends a copy of a message, whose loss does not concern the client. Returns the batch's
+    /// number.
     pub fn push_copy(
         &mut self,
         shard: ShardId,
         work: &mut Work,
         write: impl FnOnce(&mut BytesMut),
-    ) {
-        let at = self.push(shard, None, work, write) - self.first_number;
-        let unconfirmed = &mut self.flights[at as usize].unconfirmed;
+    ) -> u64 {
+        let number = self.push(shard, None, work, write);
+        let unconfirmed = &mut self.flights[(number - self.first_number) as usize].unconfirmed;
         unconfirmed.publishes -= 1;
         unconfirmed.copies += 1;
+        number
     }
 
     /// The shard and the unconfirmed messages of a batch that has no outcome yet.
@@ -350,6 +352,19 @@ impl Publisher {
         };
         flight.is_confirmed_early = true;
         std::mem::take(&mut flight.runs)
+    }
+
+    /// Whether this batch has its outcome or was confirmed early.
+    pub(crate) fn is_answered(&self, number: u64) -> bool {
+        let at = number.checked_sub(self.first_number);
+        let flight = at.and_then(|at| self.flights.get(usize::try_from(at).ok()?));
+        flight.is_none_or(|flight| flight.done || flight.is_confirmed_early)
+    }
+
+    /// The number of the newest batch for this shard.
+    pub(crate) fn newest_to(&self, shard: ShardId) -> Option<u64> {
+        let at = self.flights.iter().rposition(|it| it.shard == shard)?;
+        Some(self.first_number + at as u64)
     }
 
     /// Whether every batch with a number below `end` has its outcome or was confirmed early.

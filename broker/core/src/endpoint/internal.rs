@@ -299,8 +299,10 @@ impl InternalSession {
     }
 
     fn poll_timers(&mut self, cx: &mut StepContext<'_, '_>) -> Result<(), Exception> {
+        if self.endpoint.poll_definitions(cx)? {
+            self.report_deferred_batches(cx)?;
+        }
         let endpoint = &mut self.endpoint;
-        endpoint.poll_definitions(cx)?;
         endpoint.poll_backpressure(cx);
         if endpoint.flow.check_at.take_if(|at| *at <= cx.now).is_some() {
             endpoint.check_missed(cx)?;
@@ -367,7 +369,7 @@ impl InternalSession {
             }
             Request::Publish { message, .. } => {
                 let key = message.routing_key.as_bytes();
-                if !endpoint.names_queue(message.exchange.as_bytes(), key, cx) {
+                if !endpoint.names_queue(message.exchange.as_bytes(), cx) {
                     return false;
                 }
                 let properties = Properties::from_raw(&message.properties);
@@ -395,7 +397,7 @@ impl InternalSession {
         let (endpoint, producer) = (&mut self.endpoint, &mut self.producer);
         let (exchange, routing_key) = (message.exchange.as_bytes(), message.routing_key.as_bytes());
         let (properties, body) = (Properties::from_raw(&message.properties), &message.body);
-        let unreachable = endpoint.names_queue(exchange, routing_key, cx)
+        let unreachable = endpoint.names_queue(exchange, cx)
             && producer
                 .lookups
                 .is_unreachable((routing_key, properties), endpoint, cx);
@@ -463,12 +465,18 @@ impl InternalSession {
         cx: &mut StepContext<'_, '_>,
     ) -> Result<(), Exception> {
         match event {
-            Event::Done { number, outcome } => self.batch_done(number, outcome, cx)?,
+            Event::Done { number, outcome } => {
+                if !self.endpoint.defers_outcome(number, outcome) {
+                    self.batch_done(number, outcome, cx)?;
+                }
+                self.report_deferred_batches(cx)?;
+            }
             Event::ConfirmedEarly { number } => {
                 for run in self.endpoint.publisher.confirm_early(number) {
                     self.confirms.batch_done(&run, false);
                 }
                 self.handle_confirms();
+                self.report_deferred_batches(cx)?;
             }
             Event::Shard(effect) => self.handle_effect(effect, cx)?,
             Event::CaughtUp {
@@ -509,6 +517,13 @@ impl InternalSession {
             | Event::LoggedIn(_)
             | Event::ClientRulesChanged
             | Event::PermissionsChanged(_) => {}
+        }
+        Ok(())
+    }
+
+    fn report_deferred_batches(&mut self, cx: &mut StepContext<'_, '_>) -> Result<(), Exception> {
+        while let Some(number) = self.endpoint.take_stored_batch(cx) {
+            self.batch_done(number, Outcome::Stored, cx)?;
         }
         Ok(())
     }

@@ -91,6 +91,8 @@ pub struct Endpoint {
     /// The nodes whose transient queues have missed publishes, with at most one entry per node and
     /// incarnation.
     missed: Vec<MissedNode>,
+    /// It is set only while messages for a recent-history exchange are in flight.
+    history_batches: Option<Box<producer::histories::HistoryBatches>>,
     /// Batches below this number may have been written before cluster version 3.
     legacy_batches_end: u64,
     /// The client has asked to close the session.
@@ -121,6 +123,7 @@ impl Endpoint {
             backpressure: None,
             until_sample: SAMPLE_WEIGHT,
             missed: Vec::new(),
+            history_batches: None,
             legacy_batches_end: 0,
             is_draining: false,
             counters: None,

@@ -18,7 +18,7 @@ use crate::discards::Discard;
 use crate::dispatch::work::{Item, Work};
 use crate::ids::Token;
 use crate::server_names;
-use crate::topology::route;
+use crate::topology::{Vhost, route};
 
 /// The result of querying one node.
 #[derive(Clone, Copy, Debug)]
@@ -153,20 +153,15 @@ impl Endpoint {
         token
     }
 
-    /// Whether a routing key may be used as a queue name. An alternate exchange can pass the key
-    /// on to the default exchange, which matters only for server-generated names.
+    /// Whether the keys of a publish to this exchange may be used as queue names. Any exchange may
+    /// lead to one whose alternate exchange is the default exchange.
     #[inline]
-    pub(crate) fn names_queue(
-        &self,
-        exchange: &[u8],
-        key: &[u8],
-        cx: &StepContext<'_, '_>,
-    ) -> bool {
+    pub(crate) fn names_queue(&self, exchange: &[u8], cx: &StepContext<'_, '_>) -> bool {
+        let find = || cx.env.topology.vhost(self.vhost_name()).map(AsRef::as_ref);
         exchange.is_empty()
-            || server_names::home_of(key).is_some_and(|_| {
-                let vhost = cx.env.topology.vhost(self.vhost_name());
-                let exchange = vhost.and_then(|vhost| vhost.exchange(exchange));
-                exchange.is_some_and(|it| it.alternate().is_some())
-            })
+            || cx
+                .vhost
+                .or_else(find)
+                .is_some_and(Vhost::has_default_alternate)
     }
 }

@@ -7,7 +7,7 @@ use warren_cluster_core::ids::{Incarnation, ShardId};
 use warren_cluster_core::inbox::Input;
 use warren_cluster_core::rows::{Change, RowTable, Version, WaitFor};
 
-use super::{Driver, LaneInput, NodeTask, Notice, dead_letters, row_gaps};
+use super::{Driver, LaneInput, NodeTask, Notice, dead_letters, row_gaps, shadowed_queues};
 use crate::definitions::mqtt::client_hash;
 use crate::definitions::{
     ParameterKey, PermissionKey, PolicyKey, RowStore, RuleKind, Selector, TopicPermissionKey, kind,
@@ -131,6 +131,7 @@ fn publish(
         transaction,
         wait: WaitFor::Nothing,
     }));
+    shadowed_queues::end(driver, &next, follow_ups);
     // The node may not have started its next incarnation yet.
     let is_ended = next.has_ended(driver.home());
     install(driver, next, replicated().filter(|_| !is_first));

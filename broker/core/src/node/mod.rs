@@ -38,6 +38,7 @@ mod dead_letters;
 mod missed_copies;
 mod outputs;
 mod row_gaps;
+mod shadowed_queues;
 mod staging;
 
 use std::ops::DerefMut;

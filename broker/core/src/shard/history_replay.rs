@@ -1,6 +1,8 @@
 //! Replays the stored messages of a recent-history exchange to a new binding.
 //!
-//! Invariant: each replay has one batch in flight, and a body is read only when its batch is built.
+//! Invariants:
+//! - Each replay has one batch in flight, and a body is read only when its batch is built.
+//! - The history's length limit drops no message that a replay has yet to send.
 
 use warren_cluster_core::broken;
 use warren_cluster_core::ids::ShardId;
@@ -88,17 +90,30 @@ impl HistoryReplays {
         }
     }
 
-    /// Sends the next batch of each replay, and responds to those that are complete.
+    /// The id of the oldest message of this queue that a replay has yet to send.
+    pub(super) fn first_unsent(&self, queue: QueueId) -> Option<u64> {
+        let replays = self.0.iter();
+        let unfinished = replays.filter(|it| it.queue == queue && it.next <= it.last);
+        unfinished.map(|it| it.next).min()
+    }
+
+    /// Sends the next batch of each replay, and responds to those that are complete. Returns the
+    /// queues that may now drop more messages.
     #[inline]
     pub(super) fn step(
         &mut self,
         (shard, numbers): Sender<'_>,
         slots: &Slots,
         context: &mut Context<'_, Effect>,
-    ) {
+    ) -> Vec<QueueId> {
+        let mut advanced = Vec::new();
         for mut replay in std::mem::take(&mut self.0) {
+            let next = replay.next;
             let continues =
                 replay.batch.is_some() || replay.send_next((shard, &mut *numbers), slots, context);
+            if replay.next > next || !continues {
+                advanced.push(replay.queue);
+            }
             if continues && !broken!("history_replay_not_awaited") {
                 self.0.push(replay);
                 continue;
@@ -110,6 +125,7 @@ impl HistoryReplays {
                 reply: Reply::Recalled,
             });
         }
+        advanced
     }
 }
 

@@ -22,6 +22,7 @@ mod deduplication;
 mod expiry;
 mod groups;
 mod handover;
+mod history_replay;
 mod limits;
 mod missed_drains;
 mod mqtt;

@@ -312,7 +312,14 @@ impl Shard {
         } else {
             None
         };
-        if delivery.enforce_length(&mut slot.queue, serve_context, context.bodies, budget) {
+        let kept_from = self.leader.replays.first_unsent(queue);
+        if delivery.enforce_length(
+            &mut slot.queue,
+            kept_from,
+            serve_context,
+            context.bodies,
+            budget,
+        ) {
             next = Some(context.now.wall);
         }
         delivery.report_overflow(&slot.queue, context.effects);

@@ -177,10 +177,23 @@ impl Topology {
             self.free_id(new);
         }
         let (mut removed, mut added) = (None, None);
+        if store == RowStore::Local && !self.indexes.shadowed.is_empty() {
+            self.indexes.shadowed.remove(&step.change.row);
+        }
         self.in_vhost(key.vhost, step, |vhost, indexes| {
             if let Some(known) = vhost.queue(key.name).cloned() {
                 // Two nodes may have declared the same name while they could not reach each other.
                 // The replicated queue then wins, and a deletion affects only its own store.
+                if let Some(new) = new.as_ref().filter(|_| known.store != store) {
+                    let local = if store == RowStore::Local {
+                        new
+                    } else {
+                        &known
+                    };
+                    indexes
+                        .shadowed
+                        .insert(step.change.row.clone(), local.clone());
+                }
                 if known.store < store || known.store > store && new.is_none() {
                     return;
                 }
@@ -502,6 +515,7 @@ impl Vhost {
             queues: QueueIndex::new(step.seed, []),
             bindings: BindingIndex::default(),
             unbound: OrdSet::new(),
+            default_alternates: Default::default(),
             policies: Arc::default(),
             link_parameters: Default::default(),
             client_rules: Default::default(),
@@ -534,6 +548,7 @@ impl Vhost {
                 exchange.by_policy = by_policy;
                 exchange.generation = serial;
             }
+            self.track_alternate(&name);
         }
     }
 

@@ -57,6 +57,7 @@ impl Vhost {
         self.exchanges
             .insert(exchange.name.clone(), Arc::new(exchange));
         self.track_source(name, indexes);
+        self.track_alternate(name);
         self.link_incoming(DestinationKind::Exchange, name, indexes);
     }
 
@@ -71,6 +72,16 @@ impl Vhost {
         self.exchanges.remove(name);
         self.unbound.remove(name);
         self.track_source(name, indexes);
+        self.track_alternate(name);
+    }
+
+    /// Records whether an exchange passes its unroutable messages to the default exchange.
+    pub(super) fn track_alternate(&mut self, name: &[u8]) {
+        if self.exchange(name).and_then(|it| it.alternate()) == Some(b"") {
+            self.default_alternates.insert(Name::new(name));
+        } else if !self.default_alternates.is_empty() {
+            self.default_alternates.remove(name);
+        }
     }
 
     /// Records whether an exchange has bindings although it does not exist.

@@ -152,6 +152,8 @@ struct Indexes {
     streams: OrdSet<QueueId>,
     tombstones: OrdMap<QueueId, Tombstone>,
     dangling: OrdMap<RowKey, Dangling>,
+    /// The node-local queues that have lost their names to replicated ones, by their rows.
+    shadowed: OrdMap<RowKey, Queue>,
     /// The vhosts and names of exchanges that have bindings but do not exist. Those bindings are
     /// not in `dangling`, because one exchange can have millions.
     missing_sources: OrdSet<(Arc<str>, Name)>,
@@ -180,6 +182,8 @@ pub struct Vhost {
     bindings: BindingIndex,
     /// Auto-delete exchanges that have lost their last binding.
     unbound: OrdSet<Name>,
+    /// The exchanges whose alternate exchange is the default exchange.
+    default_alternates: OrdSet<Name>,
     policies: Arc<Policies>,
     link_parameters: LinkParameters,
     /// The bans and the traces of MQTT clients.
@@ -636,6 +640,11 @@ impl Topology {
     #[must_use]
     pub fn dangling_queue(&self, row: &RowKey) -> Option<Tombstone> {
         self.indexes.dangling.get(row)?.queue
+    }
+
+    /// The node-local queues that get no messages, because a replicated queue has had their name.
+    pub fn shadowed_queues(&self) -> impl Iterator<Item = &Queue> {
+        self.indexes.shadowed.values()
     }
 }
 

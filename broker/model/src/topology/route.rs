@@ -6,6 +6,8 @@
 //! - In steady state nothing is allocated, unless the message passes through more than
 //!   `WALKED_INLINE` exchanges or goes to at least `MERGED_MIN` queues.
 
+use std::collections::BTreeSet;
+
 use smallvec::SmallVec;
 use warren_protocol::table::{Array, FieldValue, Table as RawTable, Value};
 use warren_protocol::{Properties, ReplyCode};
@@ -39,6 +41,8 @@ pub struct RouteBuffer {
     has_bcc: bool,
     /// The message only enters the history of recent-history exchanges.
     is_history_only: bool,
+    /// The histories of recent-history exchanges that are among the destinations.
+    histories: Vec<Destination>,
     /// The state of the random number generator for exchanges that choose randomly.
     random: u64,
     /// All messages come from MQTT clients.
@@ -70,6 +74,7 @@ struct Walk<'a> {
     /// The message goes only into an exchange's internal queue for now.
     waits: bool,
     is_history_only: bool,
+    histories: Vec<Destination>,
 }
 
 impl RouteBuffer {
@@ -130,8 +135,16 @@ impl RouteBuffer {
         self.is_history_only
     }
 
+    /// The internal queues of the recent-history exchanges that the message enters.
+    #[inline]
+    #[must_use]
+    pub fn histories(&self) -> &[Destination] {
+        &self.histories
+    }
+
     fn clear(&mut self) {
         self.destinations.clear();
+        self.histories.clear();
         self.has_bcc = false;
         self.is_history_only = false;
     }
@@ -139,6 +152,7 @@ impl RouteBuffer {
     fn walked(&mut self, message: &Routed<'_>, walk: &Walk<'_>) {
         self.has_bcc = message.extra[1].is_some() && !walk.waits;
         self.is_history_only = walk.is_history_only;
+        self.histories.extend_from_slice(&walk.histories);
     }
 }
 
@@ -216,6 +230,43 @@ impl Vhost {
         Ok(())
     }
 
+    /// Finds the queues that a message reaches through those bindings of the exchange `name` whose
+    /// destinations were not bound in the earlier snapshot `before`.
+    ///
+    /// # Errors
+    /// See [`Self::route`].
+    pub fn route_through_new_bindings(
+        &self,
+        (name, before): (&[u8], &Self),
+        routing_key: &[u8],
+        properties: Properties<'_>,
+        out: &mut RouteBuffer,
+    ) -> Result<(), Exception> {
+        out.clear();
+        let Some((now, old)) = self.exchange(name).zip(before.exchange(name)) else {
+            return Ok(());
+        };
+        let message = out.message(routing_key, properties)?;
+        let (mut queues, mut exchanges) = (Vec::new(), BTreeSet::new());
+        before.targets(old, &message, |target| match target {
+            Target::Queue(queue) => queues.push(queue),
+            Target::Exchange(name) => _ = exchanges.insert(name.to_vec()),
+        });
+        sort_and_dedup(&mut queues);
+        let found = &mut out.destinations;
+        self.targets(now, &message, |target| match target {
+            Target::Queue(queue) if queues.binary_search(&queue).is_err() => found.push(queue),
+            Target::Exchange(name) if !exchanges.contains(&name[..]) => {
+                if let Some(next) = self.exchange(name) {
+                    self.walk(next, &message, found);
+                }
+            }
+            Target::Queue(_) | Target::Exchange(_) => {}
+        });
+        sort_and_dedup(found);
+        Ok(())
+    }
+
     fn walk<'a>(
         &'a self,
         first: &'a Exchange,
@@ -225,7 +276,7 @@ impl Vhost {
         let mut walked = Walked::new();
         walked.push(first);
         let mut repeatable = true;
-        let (mut delayed, mut kept) = (false, 0);
+        let (mut delayed, mut histories) = (false, Vec::new());
         let mut at = 0;
         while let Some(&exchange) = walked.get(at) {
             at += 1;
@@ -242,7 +293,7 @@ impl Vhost {
                     delayed = true;
                     continue;
                 }
-                kept += 1;
+                histories.push(queue);
             }
             let matched = self.targets(exchange, message, |target| match target {
                 Target::Queue(destination) => destinations.push(destination),
@@ -269,12 +320,13 @@ impl Vhost {
         }
         // A message that only waits is routed again later, and needs its `BCC` header for that.
         let waits = delayed && destinations.len() == 1;
-        let is_history_only = kept > 0 && destinations.len() == kept;
+        let is_history_only = !histories.is_empty() && destinations.len() == histories.len();
         Walk {
             walked,
             repeatable,
             waits,
             is_history_only,
+            histories,
         }
     }
 
@@ -305,6 +357,13 @@ impl Vhost {
     #[must_use]
     pub fn own_queue(&self, exchange: &Exchange) -> Option<&Queue> {
         self.queue(&exchange.own?.name(&exchange.name))
+    }
+
+    /// Whether a message can get from another exchange to the default exchange.
+    #[inline]
+    #[must_use]
+    pub fn has_default_alternate(&self) -> bool {
+        !self.default_alternates.is_empty()
     }
 
     /// Routes through the default exchange, to which every queue is bound by its name.

@@ -4,36 +4,22 @@ use std::collections::BTreeMap;
 
 use super::Checker;
 
-/// The publishes to each client's exchange.
-pub(super) type RecentHistory = BTreeMap<u32, Publishes>;
-
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Publishes {
-    sent: u32,
-    confirmed: u32,
-    /// Those since the last confirm, which can outlive their connection.
-    in_flight: u32,
-}
+/// For each client's exchange: the number of published messages, and the number of confirmed ones.
+pub(super) type RecentHistory = BTreeMap<u32, (u32, u32)>;
 
 impl Checker {
     pub fn is_to_remember(&mut self, client: u32) {
-        let publishes = self.remembered.entry(client).or_default();
-        publishes.sent += 1;
-        publishes.in_flight += 1;
+        self.remembered.entry(client).or_default().0 += 1;
     }
 
     pub fn will_remember(&mut self, client: u32) {
-        let publishes = self.remembered.entry(client).or_default();
-        publishes.confirmed += 1;
-        publishes.in_flight = 0;
+        self.remembered.entry(client).or_default().1 += 1;
     }
 
     /// Checks the number of messages in a new queue after it was bound to the exchange.
     pub fn remembered(&mut self, client: u32, messages: u32, most: u32) {
-        let publishes = self.remembered.get(&client).copied().unwrap_or_default();
-        // The queue may miss a message in flight (decision 0042), which still displaces an old one.
-        let kept = most.saturating_sub(publishes.in_flight);
-        let possible = publishes.confirmed.min(kept)..=publishes.sent.min(most);
+        let (published, confirmed) = self.remembered.get(&client).copied().unwrap_or_default();
+        let possible = confirmed.min(most)..=published.min(most);
         // The count is exact only on a single node without corruption. Corrupt messages are
         // skipped. In a cluster, some nodes may not know the queue yet, and a new leader sends the
         // whole history again.
@@ -48,19 +34,6 @@ impl Checker {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn only_a_publish_in_flight_excuses_a_shorter_history() {
-        let mut checker = Checker::default();
-        checker.is_to_remember(1);
-        checker.will_remember(1);
-        checker.is_to_remember(1);
-        checker.remembered(1, 0, 1);
-        assert_eq!(checker.violations(), []);
-        checker.will_remember(1);
-        checker.remembered(1, 0, 1);
-        assert_eq!(checker.violations().len(), 1);
-    }
 
     #[test]
     fn bound_queue_must_get_the_newest_messages_and_no_more() {

@@ -74,9 +74,7 @@ impl Channel {
         cx: &mut StepContext<'_, '_>,
     ) -> Result<(usize, Handled), Fault> {
         let key = publish.routing_key.as_bytes();
-        let names_queues = conn
-            .endpoint
-            .names_queue(publish.exchange.as_bytes(), key, cx);
+        let names_queues = conn.endpoint.names_queue(publish.exchange.as_bytes(), cx);
         if names_queues && self.must_catch_up(key, conn, cx) {
             return Ok((0, Handled::Later));
         }
@@ -170,7 +168,8 @@ impl Channel {
         cx: &mut StepContext<'_, '_>,
     ) -> bool {
         let begun = self.content.as_ref();
-        let names_queues = begun.is_some_and(|content| content.exchange.as_bytes().is_empty());
+        let names_queues =
+            begun.is_some_and(|it| conn.endpoint.names_queue(it.exchange.as_bytes(), cx));
         if frame.kind != FrameKind::Header || !names_queues {
             return false;
         }

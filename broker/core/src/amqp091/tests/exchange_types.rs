@@ -47,7 +47,13 @@ pub(super) fn exchange(
     world.said(client).pop().unwrap_or_default()
 }
 
-fn publish(world: &mut World, client: usize, key: &str, headers: &FieldTable, ttl: Option<&str>) {
+pub(super) fn publish(
+    world: &mut World,
+    client: usize,
+    key: &str,
+    headers: &FieldTable,
+    ttl: Option<&str>,
+) {
     let mut properties = Properties::EMPTY.edit().headers_from(headers);
     if let Some(ttl) = ttl {
         properties = properties.expiration(short(ttl));
@@ -287,7 +293,7 @@ fn hash_and_random_exchanges_route_each_message_to_one_queue() {
 }
 
 /// The number `n` of each message that is in the queue.
-fn numbers(world: &mut World, client: usize, queue: &str) -> Vec<i64> {
+pub(super) fn numbers(world: &mut World, client: usize, queue: &str) -> Vec<i64> {
     let next = || get(world, client, queue);
     let headers = std::iter::from_fn(next).map(|(headers, _)| headers);
     let number = |headers: FieldTable| headers.get("n").and_then(FieldValue::as_i64);

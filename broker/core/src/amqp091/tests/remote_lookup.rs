@@ -1,9 +1,12 @@
 //! Server-named queues of other nodes are looked up before they are reported as missing.
 
 use warren_cluster_core::ids::NodeId;
-use warren_protocol::methods::{BasicGet, ConfirmSelect, QueueDeclare, TxCommit, TxSelect};
+use warren_protocol::methods::{
+    BasicGet, ConfirmSelect, ExchangeBind, QueueDeclare, TxCommit, TxSelect,
+};
 use warren_protocol::{FieldTable, FieldValue, Properties, Table};
 
+use super::exchange_types::exchange;
 use super::world::{HOME, World, publish_flagged, publish_frames, short};
 use crate::definitions::Owner;
 use crate::endpoint::event::Event;
@@ -314,4 +317,41 @@ fn commit_fails_if_a_destination_is_unreachable() {
         said[0].contains("406, reply_text=\"PRECONDITION_FAILED"),
         "{said:?}"
     );
+}
+
+/// The exchange `x` passes messages on to the default exchange, and `amq.fanout` passes them to `x`.
+fn with_default_alternate() -> (World, usize) {
+    let mut world = World::new();
+    let client = world.confirming();
+    let arguments = FieldTable::new().with("alternate-exchange", "");
+    exchange(&mut world, client, "direct", &arguments, &[]);
+    let bind = ExchangeBind {
+        destination: short("x"),
+        source: short("amq.fanout"),
+        routing_key: short(""),
+        nowait: false,
+        arguments: Table::EMPTY,
+    };
+    world.send(client, 1, bind);
+    assert_eq!(world.said(client), ["1 exchange.bind-ok()"]);
+    (world, client)
+}
+
+#[test]
+fn any_name_that_reaches_the_default_exchange_as_an_alternate_is_looked_up() {
+    let queue = name(1);
+    let copied = copied_to(&[&queue]);
+    let (none, copied) = (Properties::EMPTY, Properties::from_raw(&copied));
+    for (exchange, key, properties) in [("x", "other", copied), ("amq.fanout", &queue, none)] {
+        let bytes = publish_frames(1, exchange, key, properties, b"reply");
+        for piece in [bytes.len(), 1] {
+            let (mut world, client) = with_default_alternate();
+            bytes.chunks(piece).for_each(|it| world.bytes(client, it));
+            assert_eq!(world.said(client), [""; 0], "{exchange}, {piece}");
+            world.queue(&queue, 1);
+            world.answer();
+            assert!(world.said(client).concat().contains("basic.ack"));
+            assert!(world.got(client, &queue).ends_with("= reply"));
+        }
+    }
 }

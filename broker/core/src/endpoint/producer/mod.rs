@@ -3,11 +3,12 @@
 //! A session calls [`Endpoint::check_size`], [`Endpoint::validate`] and [`Producer::publish`], in
 //! this order. Each batch later has its outcome in an `Event::Done`.
 //!
-//! Invariant: the body is copied only into its batches.
+//! Invariant: the body is copied only into its batches, unless it enters a history ([`histories`]).
 
 pub(crate) mod confirms;
 mod enqueue;
 mod expiration;
+pub(super) mod histories;
 pub(super) mod interceptors;
 pub(super) mod refusals;
 pub(super) mod routing;
@@ -146,6 +147,9 @@ impl Producer {
             let seq = seq.filter(|_| !routed.is_refused);
             let batches = self.enqueue(&parts, found, queues, seq, endpoint, cx);
             routed.batches = if routed.is_refused { 0 } else { batches };
+            if !routing.histories().is_empty() {
+                endpoint.watch_histories(routing.histories(), &parts, cx);
+            }
         }
         endpoint.put_routing(routing);
         Ok(routed)
@@ -167,6 +171,9 @@ impl Producer {
         routed.is_returned = found.is_empty();
         if outcome.is_ok() && !routed.is_returned {
             routed.batches = self.enqueue(message, found, queues, Some(seq), endpoint, cx);
+            if !routing.histories().is_empty() {
+                endpoint.watch_histories(routing.histories(), message, cx);
+            }
         }
         endpoint.put_routing(routing);
         outcome.map(|()| routed)

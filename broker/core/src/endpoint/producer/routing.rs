@@ -129,6 +129,11 @@ impl Routing {
         self.buffer.is_history_only()
     }
 
+    #[inline]
+    pub(super) fn histories(&self) -> &[Destination] {
+        self.buffer.histories()
+    }
+
     /// The queues that were found, and a scratch buffer for the queues of one shard.
     #[inline]
     pub(crate) fn found(&mut self) -> (&[Destination], &mut Vec<QueueId>) {

@@ -140,11 +140,12 @@ impl Delivery {
         (next != NEVER).then_some(Time(next))
     }
 
-    /// Enforces the length limit of a `drop-head` queue. Returns true if the budget did not
-    /// suffice.
+    /// Enforces the length limit of a `drop-head` queue, but not on the messages from `kept_from`
+    /// on. Returns true if the budget did not suffice.
     pub(crate) fn enforce_length(
         &mut self,
         queue: &mut Queue,
+        kept_from: Option<u64>,
         serve: ServeContext,
         bodies: &mut dyn Bodies,
         budget: &mut u64,
@@ -180,7 +181,8 @@ impl Delivery {
             }
             *budget -= 1;
             // As in RabbitMQ, this drops the next message to be delivered, whatever its priority.
-            let Some(id) = self.head(queue).map(|head| head.id) else {
+            let head = self.head(queue).map(|head| head.id);
+            let Some(id) = head.filter(|id| kept_from.is_none_or(|kept| *id < kept)) else {
                 break;
             };
             self.evict(queue, (id, id), Some(DeathReason::MaxLength), serve, bodies);

@@ -87,7 +87,11 @@ impl Shard {
             forwarding.step(&mut source, context);
         }
         let from = (self.options.shard, &mut self.batch_numbers);
-        self.leader.replays.step(from, &self.slots, context);
+        for queue in self.leader.replays.step(from, &self.slots, context) {
+            if let Some(slot) = self.slots.get(queue) {
+                self.leader.timers.check_length(slot);
+            }
+        }
         self.leader.listings.step(&self.slots, context);
         self.leader.group_reports.step(&self.slots, context);
         self.serve_backup(context);
