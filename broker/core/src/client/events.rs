@@ -20,12 +20,7 @@ use crate::shard::effect::{Effect, Reply};
 pub(super) fn handle_event(session: &mut impl Handler, event: Event, cx: &mut StepContext<'_, '_>) {
     let client = session.client_mut();
     match event {
-        Event::Done { number, outcome } => {
-            if !client.endpoint.defers_outcome(number, outcome) {
-                batch_done(session, number, outcome, cx);
-            }
-            report_deferred_batches(session, cx);
-        }
+        Event::Done { number, outcome } => handle_outcome(session, number, outcome, cx),
         Event::ConfirmedEarly { number } => {
             for run in client.endpoint.publisher.confirm_early(number) {
                 session.published(&run, false);
@@ -259,6 +254,22 @@ fn respond(
     } else if let Some(result) = client.resume_operation(token, response, cx) {
         session.operation_done(token, result, cx);
     }
+}
+
+fn handle_outcome(
+    session: &mut impl Handler,
+    number: u64,
+    outcome: Outcome,
+    cx: &mut StepContext<'_, '_>,
+) {
+    if !session
+        .client_mut()
+        .endpoint
+        .defers_outcome(number, outcome)
+    {
+        batch_done(session, number, outcome, cx);
+    }
+    report_deferred_batches(session, cx);
 }
 
 #[inline]

@@ -25,8 +25,8 @@ pub(super) fn end(
         if let Some(owner) = &queue.row.owner {
             let name = String::from_utf8_lossy(&queue.name);
             let text = format!(
-                "the exclusive queue '{name}' is deleted, because a queue of that name was declared \
-                 on another node at the same time"
+                "the exclusive queue '{name}' is deleted, because a queue of that name was \
+                 declared on another node at the same time"
             );
             driver.send_events(owner.session, [Event::Close { text: text.into() }]);
         }

@@ -27,8 +27,8 @@ const PRIORITY: &str = "x-priority";
 const COUNT_MILLIS: u64 = 2000;
 /// A source is silent if it has owed a response for this many times [`COUNT_MILLIS`].
 const SILENT_PERIODS: u32 = 15;
-/// A link repeats its bindings after this many times [`COUNT_MILLIS`] without a delivery. The
-/// broker does not report that the source exchange was deleted together with them.
+/// A shovel repeats its binding after this many times [`COUNT_MILLIS`] without a delivery. The
+/// broker does not report that the source exchange was deleted together with it.
 const IDLE_PERIODS: u32 = 30;
 /// How long a closing source waits for `basic.cancel-ok`.
 const CANCEL_MILLIS: u64 = 1000;

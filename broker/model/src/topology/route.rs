@@ -256,7 +256,7 @@ impl Vhost {
         let found = &mut out.destinations;
         self.targets(now, &message, |target| match target {
             Target::Queue(queue) if queues.binary_search(&queue).is_err() => found.push(queue),
-            Target::Exchange(name) if !exchanges.contains(&name[..]) => {
+            Target::Exchange(name) if !exchanges.contains(name) => {
                 if let Some(next) = self.exchange(name) {
                     self.walk(next, &message, found);
                 }

@@ -319,7 +319,7 @@ fn commit_fails_if_a_destination_is_unreachable() {
     );
 }
 
-/// The exchange `x` passes messages on to the default exchange, and `amq.fanout` passes them to `x`.
+/// Messages pass from `amq.fanout` to the exchange `x`, and from there to the default exchange.
 fn with_default_alternate() -> (World, usize) {
     let mut world = World::new();
     let client = world.confirming();

@@ -1,7 +1,7 @@
-//! Sends a message to the queues that were bound to a recent-history exchange while it was in flight.
+//! Sends a message to the queues that were bound to a recent-history exchange during its flight.
 //!
 //! Such a message was routed without the new binding, and may enter the history after its replay. A
-//! replay begins only when every node with a lease knows the binding. A session that holds the lease
+//! replay begins only when every node with a lease knows the binding. A session with a lease
 //! therefore sees the binding when the history has stored the message.
 //!
 //! Invariant: the outcome of a batch for a history is reported only after that check, and after the
@@ -126,7 +126,7 @@ impl Endpoint {
         None
     }
 
-    /// Sends copies of a message to its exchange's new bindings, and adds their batches to `copies`.
+    /// Copies a message to its exchange's new bindings, and adds the batches to `copies`.
     fn copy_to_new_bindings(
         &mut self,
         routed: &Routed,

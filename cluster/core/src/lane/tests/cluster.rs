@@ -82,8 +82,10 @@ struct NetworkConditions {
     duplicated: u64,
     delay_micros: u64,
     /// This node gets no transfer messages for which the function is true.
-    withheld: Option<(NodeId, fn(&TransferKind) -> bool)>,
+    withheld: Option<(NodeId, TransferFilter)>,
 }
+
+type TransferFilter = fn(&TransferKind) -> bool;
 
 pub(super) struct Cluster {
     seed: u64,

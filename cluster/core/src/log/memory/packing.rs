@@ -37,8 +37,8 @@ struct Block {
 }
 
 impl Memory {
-    /// Lets a defragmentation visit `bytes` of entries. A new one begins only if enough was released
-    /// since the last one.
+    /// Lets a defragmentation visit `bytes` of entries. A new one begins only if enough was
+    /// released since the last one.
     pub(in crate::log) fn defragment(&mut self, bytes: u64) {
         if self.unvisited.is_empty() && self.released_bytes > (self.bytes / WASTE_PARTS) as i64 {
             (self.unvisited, self.released_bytes) = (0..self.slots.len() as u32, 0);

@@ -338,7 +338,7 @@ fn receiver_that_does_not_respond_lets_other_replicas_have_their_transfers() {
 }
 
 /// One receiver gets offers, and repeats a request whose response never arrives.
-fn assert_stalled_receiver_loses_its_turn(is_withheld: fn(&TransferKind) -> bool) {
+fn assert_stalled_receiver_loses_its_turn(is_withheld: TransferFilter) {
     let (mut cluster, [first, _, _, stalled, waiting]) = nodes();
     cluster.crash(stalled);
     cluster.crash(waiting);
