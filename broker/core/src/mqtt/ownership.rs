@@ -335,7 +335,7 @@ impl MqttSession {
                 Ok(())
             }
             MqttReply::NextId(id) => {
-                self.record_live_from(id);
+                self.set_live_from(id);
                 self.handle_reconcile_response(token, Ok(None), cx)
             }
             MqttReply::Retained { messages, next } => {

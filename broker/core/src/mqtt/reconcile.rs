@@ -49,6 +49,7 @@ enum Stage {
     DeclareGroupQueues,
     BindGroupQueues,
     Consume,
+    RecordEnd,
 }
 
 impl Stage {
@@ -62,7 +63,8 @@ impl Stage {
             Self::Unbind => Self::DeclareGroupQueues,
             Self::DeclareGroupQueues => Self::BindGroupQueues,
             Self::BindGroupQueues => Self::Consume,
-            Self::Consume => return None,
+            Self::Consume => Self::RecordEnd,
+            Self::RecordEnd => return None,
         })
     }
 }
@@ -179,12 +181,7 @@ impl MqttSession {
                 state.recover(error, self)?;
             }
             let Some(stage) = state.stage.next() else {
-                // A failed operation may still commit.
-                if state.guard.is_some() && state.retries == 0 {
-                    self.steps.push(PacketStep::Rebinding(false));
-                }
                 self.respond(state.changes, state.response, cx)?;
-                // The steps for the first page of retained messages join the same request.
                 self.write_retained(cx);
                 self.submit_steps(cx);
                 return Ok(());
@@ -253,7 +250,24 @@ impl MqttSession {
                 }
                 Vec::new()
             }
+            Stage::RecordEnd => {
+                self.record_end(state, cx);
+                Vec::new()
+            }
         })
+    }
+
+    /// Logs that the bindings of a persistent session have changed.
+    fn record_end(&mut self, state: &mut Reconciliation, cx: &mut StepContext<'_, '_>) {
+        // A failed operation may still commit.
+        if state.guard.is_some() && state.retries == 0 {
+            self.steps.push(PacketStep::Rebinding(false));
+        }
+        if matches!(state.response, Response::SubAck { .. })
+            && let Some(token) = self.commit_live_from(cx)
+        {
+            state.awaited.insert(token, None);
+        }
     }
 
     /// Takes the new queue, if there is one. A persistent session then logs that queue, its unsent

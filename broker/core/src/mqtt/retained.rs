@@ -4,8 +4,10 @@
 //! - the session holds at most one page of retained messages;
 //! - live messages wait until the last page is written. The subscription was bound before the first
 //!   page was read, so the client ends with the newest value of every topic;
+//! - the values that were published after SUBACK are skipped, because the session's queue has them.
+//!   A persistent session commits that boundary before SUBACK;
 //! - a persistent session logs its position together with its deliveries, so its next connection
-//!   sends the remaining topics. It skips the values that were published after its SUBACK.
+//!   sends the remaining topics.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::vec::IntoIter;
@@ -66,9 +68,9 @@ impl MqttSession {
         }
     }
 
-    /// Queries the store's next id, after the new filters of a persistent session are bound.
+    /// Queries the store's next id, after the new filters are bound.
     pub(super) fn request_live_from(&mut self, cx: &mut StepContext<'_, '_>) -> Option<Token> {
-        if !self.terms.is_persistent || self.retained.as_ref()?.live_from.is_some() {
+        if self.retained.as_ref()?.live_from.is_some() {
             return None;
         }
         let token = self.client.endpoint.token(CHANNEL);
@@ -86,11 +88,26 @@ impl MqttSession {
         self.retained.insert(reader).awaited
     }
 
-    pub(super) fn record_live_from(&mut self, id: u64) {
+    pub(super) fn set_live_from(&mut self, id: u64) {
         if let Some(reader) = &mut self.retained {
             reader.live_from = Some(id);
         }
-        self.record_unsent_retained();
+    }
+
+    /// Logs the result of [`Self::request_live_from`]. SUBACK waits for the returned token.
+    pub(super) fn commit_live_from(&mut self, cx: &mut StepContext<'_, '_>) -> Option<Token> {
+        let mut reader = self.retained.take_if(|_| self.terms.is_persistent)?;
+        self.steps.push(PacketStep::Unsent(self.unsent(&reader)));
+        // Most filters match no retained message. The same entry then records the end of the read.
+        if reader.resending.is_none() {
+            self.end_page_if_written(&mut reader);
+        }
+        if reader.filters.is_empty() && reader.resending.is_none() && reader.resends.len() == 0 {
+            self.steps.push(PacketStep::Unsent(self.unsent(&reader)));
+        } else {
+            self.retained = Some(reader);
+        }
+        self.submit_steps(cx)
     }
 
     pub(super) fn record_unsent_retained(&mut self) {
@@ -218,6 +235,19 @@ impl MqttSession {
             return;
         };
         self.write_page(&mut reader);
+        self.end_page_if_written(&mut reader);
+        if reader.page.is_some() || self.request_page(&mut reader, cx) {
+            self.retained = Some(reader);
+        } else {
+            if self.terms.is_persistent {
+                self.steps.push(PacketStep::Unsent(self.unsent(&reader)));
+            }
+            self.resume_deliveries(cx);
+        }
+        self.submit_steps(cx);
+    }
+
+    fn end_page_if_written(&mut self, reader: &mut RetainedReader) {
         if let Some(page) = reader.page.take_if(|it| it.messages.as_slice().is_empty()) {
             match (reader.resending.take(), page.next) {
                 (Some(it), _) if self.window.get(it.id).is_none() => self.abandon_resend(&it),
@@ -229,15 +259,6 @@ impl MqttSession {
                 }
             }
         }
-        if reader.page.is_some() || self.request_page(&mut reader, cx) {
-            self.retained = Some(reader);
-        } else {
-            if self.terms.is_persistent {
-                self.steps.push(PacketStep::Unsent(self.unsent(&reader)));
-            }
-            self.resume_deliveries(cx);
-        }
-        self.submit_steps(cx);
     }
 
     fn write_page(&mut self, reader: &mut RetainedReader) {

@@ -237,9 +237,6 @@ fn will_is_published_once(nodes: &Nodes, topic: String) -> Result<Check> {
     nodes
         .subscriber(&topic, &topic, AtLeastOnce)?
         .disconnect()?;
-    // This commits the deferred end of the SUBSCRIBE. If the failure lost that, the watcher would
-    // also get the topic's retained value (decision 0173).
-    nodes.resume(0, &topic)?.disconnect()?;
     let device_id = format!("{topic}-device");
     let mut login = Login::persistent(&device_id);
     login.will = Some(Will {

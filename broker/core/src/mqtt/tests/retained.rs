@@ -292,3 +292,34 @@ fn retained_message_that_expires_while_suback_waits_is_not_sent() {
     rig.world.release();
     rig.expect(client, &["SUBACK [1]", "b=x q1 #61441 retain"]);
 }
+
+#[test]
+fn session_whose_node_fails_right_after_suback_gets_later_values_once_and_in_order() {
+    let mut rig = Rig::new();
+    let client = rig.connect(persistent("c"));
+    rig.world.hold = true;
+    rig.subscribe(client, "t", 0);
+    while rig.received(client).is_empty() {
+        let (session, item) = rig.world.waiting.pop_front().expect("SUBACK waits for it");
+        rig.world.item(session, item);
+    }
+    rig.world.disconnect(client);
+    // The failure loses all requests for which SUBACK has not waited.
+    rig.world.waiting.clear();
+    rig.world.release();
+    rig.inject(&["1", "2"].map(|it| retained("t", it, 0)));
+    let client = rig.open(persistent("c"));
+    rig.expect(client, &["CONNACK present", "t=1", "t=2"]);
+}
+
+#[test]
+fn values_published_after_suback_reach_a_slow_clean_session_once_and_in_order() {
+    let mut rig = Rig::new();
+    rig.inject(&["a/1", "a/2"].map(|it| retained(it, "x", 1)));
+    let client = rig.connect(clean_with("c", &[Property::ReceiveMaximum(1)]));
+    rig.subscribe_with(client, &["a/+", "b"].map(|it| (it, qos(1).into())), &[]);
+    rig.expect(client, &["SUBACK [1, 1]", "a/1=x q1 #61441 retain"]);
+    rig.inject(&["1", "2"].map(|it| retained("b", it, 0)));
+    rig.puback(client, 61441);
+    rig.expect(client, &["a/2=x q1 #61442 retain", "b=1", "b=2"]);
+}

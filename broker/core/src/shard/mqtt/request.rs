@@ -145,8 +145,7 @@ impl PacketStep {
     pub fn is_deferrable(&self) -> bool {
         match self {
             Self::Rebinding(has_begun) => !has_begun,
-            // Only a SUBSCRIBE adds filters, and it clears `live_from`.
-            Self::Unsent(it) => it.filters.is_empty() || it.live_from.is_some(),
+            Self::Unsent(it) => it.filters.is_empty(),
             _ => false,
         }
     }

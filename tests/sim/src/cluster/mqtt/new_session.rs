@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn new_persistent_session_takes_five_entries_from_connect_to_close() {
+    fn new_persistent_session_takes_six_entries_from_connect_to_close() {
         let cluster = &mut Run::new(1, Trace::new(false)).cluster;
         let mut before = entries(cluster);
         let mut counts = Vec::from_iter((b'a'..=b'o').map(|client_id| {
@@ -93,8 +93,8 @@ mod tests {
             let earlier = std::mem::replace(&mut before, entries(cluster));
             [0, 1].map(|at| before[at] - earlier[at])
         }));
-        // The first sessions also create the stores, and the end of a period can split an entry.
+        // The first sessions also create the stores.
         counts.sort_unstable();
-        assert_eq!(counts[counts.len() / 2], [2, 3], "{counts:?}");
+        assert_eq!(counts[counts.len() / 2], [2, 4], "{counts:?}");
     }
 }
