@@ -101,6 +101,13 @@ impl Discard {
     }
 }
 
+/// The messages of a batch that have no confirm, and are therefore discarded if it is refused.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct UnconfirmedBatch {
+    pub number: u64,
+    pub discards: [(Discard, u32); 2],
+}
+
 /// The number of discarded messages per reason.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Discards([u64; Discard::ALL.len()]);

@@ -8,7 +8,9 @@
 //! - Work is submitted before the client can read a response that relies on it. The client's next
 //!   request may arrive on another connection, and therefore on another thread.
 //! - A failed write does not end the input, because a client may close its socket right after its
-//!   last publish. Messages without a confirm that flow control holds until the end are counted.
+//!   last publish.
+//! - However a connection ends, the messages without a confirm that have arrived and are not stored
+//!   are counted.
 //! - Each iteration is bounded, and a busy connection then yields to other tasks.
 //! - A connection is counted until its socket is closed.
 //! - The statistics collector learns of a change before the client does. Heartbeats are reported
@@ -25,6 +27,7 @@ use tokio::io::{AsyncRead as _, AsyncWrite as _, ReadBuf};
 use tokio::time::Sleep;
 use warren_broker_core::amqp091::AmqpSession;
 use warren_broker_core::client::{ClientSession, State};
+use warren_broker_core::discards::Discard;
 use warren_broker_core::dispatch::work::{Item, Work};
 use warren_broker_core::endpoint::Env;
 use warren_broker_core::endpoint::event::{Event, STOP_TEXT};
@@ -453,7 +456,7 @@ impl<S: ClientSession> Connection<S> {
         }
     }
 
-    /// Counts the messages that flow control has held until the end, including those in the socket.
+    /// Counts the messages that have arrived and stay unhandled, including those in the socket.
     #[cold]
     fn discard_input(&mut self) {
         let mut input = std::mem::take(&mut self.leftover);
@@ -461,11 +464,6 @@ impl<S: ClientSession> Connection<S> {
             read_arrived(stream, &mut input);
         }
         self.session.discard_input(&input);
-        if self.stalled || self.session.holds_input() {
-            let (from, _) = self.session.source();
-            warn_throttled!("connection ended while flow control held its input, which is lost",
-                peer = %from.address);
-        }
     }
 
     fn check_timer(&mut self, cx: &mut Context<'_>) -> Progress {
@@ -518,7 +516,7 @@ impl<S: ClientSession> Connection<S> {
     /// Ends all output, and releases the session's resources, such as its unacknowledged messages.
     fn release(&mut self) {
         self.log_end();
-        if self.stalled || self.input_deadline.is_some() && self.end == Some(End::Lost) {
+        if self.stalled || self.input_deadline.is_some() || self.end == Some(End::Finished) {
             self.discard_input();
         }
         let stream = self.stream.take();
@@ -542,6 +540,13 @@ impl<S: ClientSession> Connection<S> {
         self.consumer_lag = ConsumerLag::new();
         let mut report = SessionReport::of(&mut self.session);
         report.socket = Some(self.counts);
+        // The metric of a node that is stopping is not read again.
+        let lost =
+            [Discard::PublishFailed, Discard::AtMostOnce].map(|it| report.tally.discards[it]);
+        if let messages @ 1.. = lost.iter().sum::<u64>() {
+            warn_throttled!("connection ended, and messages without confirms were not stored",
+                peer = %report.info.peer.address, messages);
+        }
         self.broker.report_last(report, self.is_listed);
     }
 
@@ -638,7 +643,7 @@ impl<S: ClientSession> Connection<S> {
         loop {
             self.handle_events();
             if self.session.is_over() && self.lingering_close.is_none() {
-                self.broker.session_closed(self.session.id());
+                self.broker.session_closed(&mut self.session);
                 return Poll::Ready(());
             }
             if self.mailbox.sleep(cx.waker()) {

@@ -9,6 +9,7 @@ use super::Session;
 use crate::auth::identity::Identity;
 use crate::auth::{LoginRequest, LoginSource};
 use crate::client::{Client, ClientSession, Outbox, SessionInfo};
+use crate::discards::UnconfirmedBatch;
 use crate::dispatch::work::Work;
 use crate::endpoint::Env;
 use crate::endpoint::counters::SessionCounters;
@@ -97,6 +98,7 @@ impl ClientSession for AmqpSession {
         fn has_timed_work() -> bool;
         fn wants_read() -> bool;
         fn holds_input() -> bool;
+        fn unconfirmed_batches() -> Vec<UnconfirmedBatch>;
         fn is_end_awaited(env: &Env<'_>) -> bool;
         fn last_published_queue() -> QueueId;
         fn delivery_window() -> Window;

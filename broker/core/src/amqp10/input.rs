@@ -11,6 +11,9 @@ use super::link::delete_own_queue;
 use crate::client::{Ahead, Behind, Deferred, Lifecycle as _};
 use crate::endpoint::context::StepContext;
 
+/// The number of links per connection for which a message in several frames is known as settled.
+const SETTLED_PARTS_MAX: usize = 4096;
+
 impl Amqp10Session {
     /// Returns the number of bytes consumed.
     pub(super) fn handle_frames(&mut self, input: &[u8], cx: &mut StepContext<'_, '_>) -> usize {
@@ -59,7 +62,7 @@ impl Amqp10Session {
             (descriptor::CLOSE, _) => return Ahead::Stop,
             (descriptor::TRANSFER, behind) if publishes || behind != Behind::Nothing => {
                 let is_settled =
-                    Transfer::from_fields(fields).is_ok_and(|it| it.settled && !it.more);
+                    Transfer::from_fields(fields).is_ok_and(|it| self.ends_settled(channel, &it));
                 return defer(Deferred::message(!is_settled));
             }
             (_, Behind::Barrier) | (descriptor::DETACH | descriptor::END, Behind::Publishes) => {
@@ -79,16 +82,31 @@ impl Amqp10Session {
     }
 
     /// Counts the last transfers of settled messages.
-    pub(super) fn unconfirmed_messages(&self, mut input: &[u8]) -> u64 {
+    pub(super) fn unconfirmed_messages(&mut self, mut input: &[u8]) -> u64 {
         let mut count = 0;
         while let Ok(Some((frame, size))) = frame::parse(input, self.frame_max()) {
             if let Ok((descriptor::TRANSFER, fields, _)) = Fields::parse(frame.body) {
                 let transfer = Transfer::from_fields(fields);
-                count += u64::from(transfer.is_ok_and(|it| it.settled && !it.more));
+                count += u64::from(transfer.is_ok_and(|it| self.ends_settled(frame.channel, &it)));
             }
             input = &input[size..];
         }
         count
+    }
+
+    /// Whether this is the last frame of a settled message. Any of its frames can mark it as
+    /// settled. The same frame may be passed again.
+    pub(super) fn ends_settled(&mut self, channel: u16, transfer: &Transfer<'_>) -> bool {
+        let (link, id) = ((channel, transfer.handle), transfer.delivery_id);
+        let earlier = self.settled_parts.get(&link).copied();
+        let continues = earlier.is_some_and(|of| id.is_none() || id == of);
+        if !continues {
+            self.settled_parts.remove(&link);
+        }
+        if transfer.more && transfer.settled && self.settled_parts.len() < SETTLED_PARTS_MAX {
+            self.settled_parts.entry(link).or_insert(id);
+        }
+        !transfer.more && !transfer.aborted && (transfer.settled || continues)
     }
 
     #[inline]
@@ -131,7 +149,11 @@ impl Amqp10Session {
                 _ => Ok(()),
             },
             descriptor::TRANSFER => {
-                self.handle_transfer(channel, &Transfer::from_fields(fields)?, payload, cx)
+                let transfer = Transfer::from_fields(fields)?;
+                if transfer.more && !self.client.is_replaying() {
+                    self.ends_settled(channel, &transfer);
+                }
+                self.handle_transfer(channel, &transfer, payload, cx)
             }
             descriptor::DISPOSITION => {
                 self.handle_disposition(channel, &Disposition::from_fields(fields)?, cx)

@@ -23,6 +23,8 @@ mod terminus;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
+
 use bytes::BytesMut;
 use warren_protocol::amqp10::{Close, condition, frame};
 
@@ -62,6 +64,9 @@ pub struct Amqp10Session {
     /// The operation that has to end before reading continues.
     awaited: Option<Token>,
     renewal: Option<Box<Renewal>>,
+    /// By channel and handle, the delivery id of a link's latest message in several frames, if that
+    /// message is settled.
+    settled_parts: BTreeMap<(u16, u32), Option<u32>>,
     scratch: Scratch,
     failure: Option<Box<str>>,
 }
@@ -102,6 +107,7 @@ impl Amqp10Session {
             setup: None,
             awaited: None,
             renewal: None,
+            settled_parts: BTreeMap::new(),
             scratch: Scratch::default(),
             failure: None,
         }

@@ -12,6 +12,7 @@ use super::{
 };
 use crate::auth::identity::Identity;
 use crate::auth::{LoginRequest, LoginSource};
+use crate::discards::UnconfirmedBatch;
 use crate::dispatch::work::Work;
 use crate::endpoint::Env;
 use crate::endpoint::context::StepContext;
@@ -77,8 +78,12 @@ pub trait ClientSession: Any + Send {
     fn is_end_awaited(&self, env: &Env<'_>) -> bool;
 
     /// Counts the messages without a confirm as discarded. `input` is all unconsumed input, which
-    /// flow control has held. [`Self::handle_disconnect`] must follow.
+    /// flow control has held or which follows an error. [`Self::handle_disconnect`] must follow.
     fn discard_input(&mut self, input: &[u8]);
+
+    /// The batches without an outcome that have messages without a confirm. A driver that drops the
+    /// session must count these messages if their batch is refused.
+    fn unconfirmed_batches(&self) -> Vec<UnconfirmedBatch>;
 
     /// Takes a login that the driver must verify. The driver replies with [`Event::LoggedIn`].
     fn take_login(&mut self) -> Option<Box<LoginRequest>>;
@@ -165,8 +170,11 @@ impl<H: Handler> ClientSession for H {
         }
         end_step(self, cx);
         let client = self.client_mut();
-        if client.discards_input() {
-            return input.len();
+        match client.phase {
+            // The driver passes the rest to `discard_input`.
+            Phase::Finished => return consumed,
+            _ if client.discards_input() => return input.len(),
+            _ => {}
         }
         if client.is_open() && client.outbox.is_empty() && client.heartbeat.can_piggyback(now) {
             client.send_heartbeat(H::HEARTBEAT, now);
@@ -252,6 +260,10 @@ impl<H: Handler> ClientSession for H {
             let count = self.count_unconfirmed(input);
             self.client_mut().count_unhandled(count);
         }
+    }
+
+    fn unconfirmed_batches(&self) -> Vec<UnconfirmedBatch> {
+        self.client().endpoint.unconfirmed_batches()
     }
 
     fn take_login(&mut self) -> Option<Box<LoginRequest>> {

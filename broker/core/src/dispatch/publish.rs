@@ -403,6 +403,12 @@ impl Publisher {
         number < self.first_number
     }
 
+    /// The numbers from the oldest to the newest batch without an outcome.
+    #[must_use]
+    pub fn in_flight(&self) -> std::ops::Range<u64> {
+        self.first_number..self.first_number + self.flights.len() as u64
+    }
+
     /// The number of the newest batch, if any is without an outcome.
     #[must_use]
     pub fn newest(&self) -> Option<u64> {

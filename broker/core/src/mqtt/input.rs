@@ -169,19 +169,25 @@ impl MqttSession {
         cx: &mut StepContext<'_, '_>,
     ) -> Result<usize, Failure> {
         let PartialPacket { header, bytes } = &mut *partial;
-        let collected_max = header.size - 1;
-        let (piece, rest) = input.split_at(input.len().min(collected_max - bytes.len()));
-        self.client.collect(bytes, piece, header.size, cx)?;
-        if let Some(last) = rest.first() {
+        let (collected, collected_max) = (bytes.len(), header.size - 1);
+        let (piece, rest) = input.split_at(input.len().min(collected_max - collected));
+        let appended = self.client.collect(bytes, piece, header.size, cx);
+        let handled = appended.map_err(Failure::from).and_then(|()| {
+            let Some(last) = rest.first() else {
+                return Ok(Handled::Later);
+            };
             bytes.extend_from_slice(&[*last]);
-            if self.handle(*header, bytes, cx)? == Handled::Now {
-                self.client.free_collected(collected_max);
-                return Ok(piece.len() + 1);
-            }
-            bytes.truncate(collected_max);
+            self.handle(*header, bytes, cx)
+        });
+        if matches!(handled, Ok(Handled::Now)) {
+            self.client.free_collected(collected_max);
+            return Ok(piece.len() + 1);
         }
+        // After an error, the piece stays unconsumed and is counted with the packets behind it.
+        let consumed = handled.as_ref().map_or(0, |_| piece.len());
+        bytes.truncate(collected + consumed);
         self.partial = Some(partial);
-        Ok(piece.len())
+        handled.map(|_| consumed)
     }
 
     #[inline]

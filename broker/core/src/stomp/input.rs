@@ -75,24 +75,29 @@ pub(super) fn pass(is_open: bool) -> Result<(), Stop> {
 
 impl StompSession {
     /// Handles the complete frames in the input, and returns the number of bytes consumed.
-    pub(super) fn handle_frames(
-        &mut self,
-        input: &[u8],
-        cx: &mut StepContext<'_, '_>,
-    ) -> Result<usize, Error> {
+    pub(super) fn handle_frames(&mut self, input: &[u8], cx: &mut StepContext<'_, '_>) -> usize {
         let mut rest = input;
         while !rest.is_empty() && self.may_read(cx) {
             let used = match (self.partial.take(), stomp::heartbeat_bytes(rest)) {
-                (Some(partial), _) => self.continue_frame(partial, rest, cx)?,
-                (None, 0) => self.handle_frame(rest, cx)?,
-                (None, line_breaks) => line_breaks,
+                (Some(mut partial), _) => {
+                    let used = self.continue_frame(&mut partial, rest, cx);
+                    self.partial = (!partial.bytes.is_empty()).then_some(partial);
+                    used
+                }
+                (None, 0) => self.handle_frame(rest, cx),
+                (None, line_breaks) => Ok(line_breaks),
             };
-            if used == 0 {
-                break;
+            match used {
+                Ok(0) => break,
+                Ok(used) => rest = &rest[used..],
+                Err(error) => {
+                    // An oversized or malformed frame is nearly always a message.
+                    self.count_refusal("SEND", &error);
+                    self.refuse(&error.fatal(), None, cx);
+                }
             }
-            rest = &rest[used..];
         }
-        Ok(input.len() - rest.len())
+        input.len() - rest.len()
     }
 
     fn handle_frame(&mut self, input: &[u8], cx: &mut StepContext<'_, '_>) -> Result<usize, Error> {
@@ -252,9 +257,10 @@ impl StompSession {
         Ok(head)
     }
 
+    /// Empties `partial` once the frame is handled.
     fn continue_frame(
         &mut self,
-        mut partial: Box<PartialFrame>,
+        partial: &mut PartialFrame,
         input: &[u8],
         cx: &mut StepContext<'_, '_>,
     ) -> Result<usize, Error> {
@@ -262,16 +268,16 @@ impl StompSession {
         let end = stomp::body_end(input, partial.missing_bytes())?;
         let piece = &input[..end.unwrap_or(input.len())];
         self.check_size(partial.head_bytes, received + piece.len())?;
-        self.collect(&mut partial, piece, cx)?;
+        self.collect(partial, piece, cx)?;
         let raw = &partial.bytes[..];
         if end.is_some()
             && let Some(head) = Head::parse(raw, self.version)?
             && self.handle(&Frame { head, raw }, cx)
         {
             self.client.free_collected(raw.len());
+            partial.bytes.clear();
             return Ok(piece.len() + 1);
         }
-        self.partial = Some(partial);
         Ok(piece.len())
     }
 

@@ -151,12 +151,7 @@ impl Handler for StompSession {
     }
 
     fn read(&mut self, input: &[u8], cx: &mut StepContext<'_, '_>) -> usize {
-        self.handle_frames(input, cx).unwrap_or_else(|error| {
-            // An oversized or malformed frame is nearly always a message.
-            self.count_refusal("SEND", &error);
-            self.refuse(&error, None, cx);
-            input.len()
-        })
+        self.handle_frames(input, cx)
     }
 
     fn read_ahead(&mut self, input: &[u8], cx: &mut StepContext<'_, '_>) -> Ahead {

@@ -306,6 +306,27 @@ async fn missing_queue_is_a_problem_but_a_topic_without_subscribers_is_not() {
     stop(node).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn messages_in_the_socket_of_a_connection_that_the_server_closes_are_counted() {
+    const SECOND_CONNECT: &[u8] = MQTT_CONNECT;
+    let (node, address) = start(Mqtt, &[]).await;
+    // They exceed the first read of a connection.
+    let publishes = b"\x30\x08\0\x01tvalue".repeat(2000);
+    let socket = Socket::open(
+        address,
+        &[MQTT_CONNECT, SECOND_CONNECT, &publishes].concat(),
+    )
+    .await;
+    let metrics = Client::of(&node.broker, Service::Metrics).await;
+    eventually("the messages are counted", async || {
+        let text = metrics.send("GET", "/metrics", "").await.body;
+        text.contains("warren_messages_discarded_total{reason=\"at_most_once\"} 2000\n")
+    })
+    .await;
+    drop(socket);
+    stop(node).await;
+}
+
 /// A web page can send such a request to any port, and its head resembles that of a STOMP frame.
 #[tokio::test(flavor = "multi_thread")]
 async fn frames_in_the_body_of_an_http_request_are_not_run() {

@@ -1,13 +1,14 @@
 //! Opens and closes the sessions of clients, also when the node stops or enters maintenance mode.
 
+mod late_outcomes;
+
 use std::sync::Arc;
 
 use warren_broker_core::amqp10::Amqp10Session;
 use warren_broker_core::amqp091::AmqpSession;
-use warren_broker_core::client::{Client, SessionOptions};
+use warren_broker_core::client::{Client, ClientSession, SessionOptions};
 use warren_broker_core::endpoint::Peer;
 use warren_broker_core::endpoint::event::Event;
-use warren_broker_core::ids::SessionId;
 use warren_broker_core::node::NodeTask;
 use warren_broker_core::operations::orphans;
 use warren_broker_core::protocol::Protocol;
@@ -81,8 +82,11 @@ impl Broker {
         }
     }
 
-    pub fn session_closed(&self, id: SessionId) {
-        self.sessions.close(id);
+    /// Frees the connection slot of a session that is over.
+    pub fn session_closed(self: &Arc<Self>, session: &mut impl ClientSession) {
+        let id = session.id();
+        self.count_discards(&session.take_counters().discards);
+        self.close_after_outcomes(id, session.unconfirmed_batches());
         self.gauges.connection_closed();
         // Later events find no session.
         for cleanup in orphans::of_session(&self.topology(), id) {

@@ -115,6 +115,12 @@ impl Mailbox {
         lock(&self.inner).is_changed = true;
     }
 
+    /// Keeps the statistics collector from asking a session that has sent its last report.
+    pub(super) fn cancel_report(&self) {
+        let mut inner = lock(&self.inner);
+        (inner.is_changed, inner.is_report_requested) = (false, false);
+    }
+
     pub fn is_changed(&self) -> bool {
         lock(&self.inner).is_changed
     }
@@ -213,6 +219,17 @@ impl Sessions {
         slot.mailbox = Some(Arc::clone(&mailbox));
         let number = u64::from(slot.uses) << INDEX_BITS | u64::from(index);
         (SessionId::new(node, number), mailbox)
+    }
+
+    /// Stops counting a session as a connection, and returns its mailbox.
+    pub(super) fn make_internal(&self, id: SessionId) -> Option<Arc<Mailbox>> {
+        let mut slots = self.slots.write().unwrap_or_else(PoisonError::into_inner);
+        let (uses, index) = parts(id);
+        let slot = slots.entries.get_mut(index as usize)?;
+        let mailbox = slot.mailbox.clone().filter(|_| slot.uses == uses)?;
+        let was_connection = !std::mem::replace(&mut slot.is_internal, true);
+        slots.open -= usize::from(was_connection);
+        Some(mailbox)
     }
 
     /// Removes a session. Later events for it are dropped.

@@ -7,7 +7,7 @@ pub(crate) enum ChannelSlot {
     Open(Box<Channel>),
     /// The server has sent channel.close, and ignores frames until close-ok.
     Closing {
-        /// Publishes without confirms were deferred, so acknowledgements may have overtaken them.
+        /// The channel had neither confirms nor a transaction, so later publishes are counted.
         counts_losses: bool,
     },
     /// The channel is closed. Frames that other threads of the client sent before they learned of
@@ -52,6 +52,15 @@ impl ChannelTable {
             Some(ChannelSlot::Open(channel)) => Some(channel),
             Some(ChannelSlot::Closing { .. } | ChannelSlot::Closed) | None => None,
         }
+    }
+
+    /// The closing channels whose publishes are counted as discarded.
+    pub(crate) fn counting_losses(&self) -> Vec<u16> {
+        let numbers = self.slots.iter().filter_map(|(number, slot)| match slot {
+            ChannelSlot::Closing { counts_losses } => counts_losses.then_some(*number),
+            ChannelSlot::Open(_) | ChannelSlot::Closed => None,
+        });
+        numbers.collect()
     }
 
     /// Inserts or replaces the slot of a channel number.

@@ -41,7 +41,7 @@ impl Session {
     fn fail_channel(&mut self, number: u16, fault: &Fault, cx: &mut StepContext<'_, '_>) {
         let mut counts_losses = false;
         if let Some(channel) = self.channels.open_mut(number) {
-            counts_losses = matches!(channel.mode, Mode::Plain) && self.conn.defers_rest();
+            counts_losses = matches!(channel.mode, Mode::Plain);
             channel.release(&mut self.conn, cx);
         }
         let text = reply_text(fault.exception.code, &fault.exception.text);
@@ -67,10 +67,7 @@ impl Session {
             Phase::Handshake(_) | Phase::Open | Phase::Draining { .. } => {}
         }
         self.conn.notify_blocked();
-        match self.is_stalled() || self.conn.defers_rest() {
-            true => self.release_blocked(cx),
-            false => self.release_all(cx),
-        }
+        self.release_and_count(cx);
         let text = reply_text(fault.exception.code, &fault.exception.text);
         let close = ConnectionClose {
             reply_code: fault.exception.code.code(),
@@ -87,10 +84,10 @@ impl Session {
         };
     }
 
-    /// Releases the session, and counts the messages without confirms that flow control has left
-    /// unread. They arrive while the server waits for connection.close-ok.
-    fn release_blocked(&mut self, cx: &mut StepContext<'_, '_>) {
-        let (all, mut numbers) = (self.channels.iter(), Vec::new());
+    /// Releases the session, and counts the messages without confirms that it has not read. They
+    /// arrive while the server waits for connection.close-ok.
+    fn release_and_count(&mut self, cx: &mut StepContext<'_, '_>) {
+        let (all, mut numbers) = (self.channels.iter(), self.channels.counting_losses());
         for channel in all.filter(|it| matches!(it.mode, Mode::Plain)) {
             numbers.push(channel.number);
             if channel.awaits_unread_content(self.conn.has_deferred()) {

@@ -10,6 +10,7 @@ use warren_protocol::{FrameKind, Method, Properties};
 
 use super::flow::publishes;
 use crate::amqp091::Session;
+use crate::amqp091::channel::table::ChannelSlot;
 use crate::amqp091::channel::{Mode, Wait};
 use crate::client::{Ahead, Behind, Deferred};
 use crate::endpoint::context::StepContext;
@@ -114,11 +115,15 @@ impl Session {
         let later = later.map(|it| (it.channel, it.kind == FrameKind::Method));
         let (mut count, mut seen) = (0, BTreeSet::new());
         for (number, is_method) in frames.into_iter().chain(later) {
-            let open = self.channels.open_mut(number);
-            if let Some(channel) = open.filter(|it| matches!(it.mode, Mode::Plain)) {
-                let continues = seen.insert(number) && channel.awaits_unread_content(has_deferred);
-                count += u64::from(is_method || continues);
-            }
+            count += u64::from(match self.channels.get_mut(number) {
+                Some(ChannelSlot::Open(channel)) if matches!(channel.mode, Mode::Plain) => {
+                    let continues =
+                        seen.insert(number) && channel.awaits_unread_content(has_deferred);
+                    is_method || continues
+                }
+                Some(ChannelSlot::Closing { counts_losses }) => *counts_losses && is_method,
+                _ => false,
+            });
         }
         count
     }

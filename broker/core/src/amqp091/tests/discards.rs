@@ -2,11 +2,13 @@
 
 use warren_cluster_core::ids::{NodeId, ShardId};
 use warren_protocol::methods::{
-    BasicConsume, QueueDeclare, QueueDelete, QueuePurge, TxCommit, TxSelect,
+    BasicConsume, ChannelOpen, ConfirmSelect, QueueDeclare, QueueDelete, QueuePurge, TxCommit,
+    TxSelect,
 };
 use warren_protocol::{FieldTable, FieldValue, Properties, Table};
 
 use super::dead_letters::{dead_letters_to, get, reject, world};
+use super::unsent::force_close;
 use super::world::{World, publish_flagged, publish_frames, short};
 use crate::definitions::{ApplyTo, PolicyKey, PolicyKind, PolicyRow};
 use crate::discards::Discard;
@@ -353,4 +355,44 @@ fn dead_letter_waits_for_the_definitions_of_a_new_server_named_queue() {
             ),
         }
     }
+}
+
+fn refuse_publish(world: &mut World, client: usize) {
+    let frames = publish_frames(1, "missing", "", Properties::EMPTY, b"x");
+    world.bytes(client, &frames);
+}
+
+#[test]
+fn publishes_without_confirms_are_counted_after_the_server_has_closed_their_channel() {
+    let ends: [fn(&mut World, usize); 3] = [
+        |world, client| refuse_publish(world, client),
+        force_close,
+        |world, client| {
+            refuse_publish(world, client);
+            force_close(world, client);
+        },
+    ];
+    for (at, end) in ends.into_iter().enumerate() {
+        let (mut world, client) = world(&[]);
+        end(&mut world, client);
+        world.publish(client, 1, "q1", "read");
+        let unread = publish_frames(1, "", "q1", Properties::EMPTY, b"unread");
+        world.session(client).discard_input(&unread);
+        let counted = discards(&mut world, client);
+        assert_eq!(counted, [(Discard::PublishFailed, 2)], "{at}");
+    }
+}
+
+#[test]
+fn ended_connection_lists_its_batches_in_flight_that_have_no_confirms() {
+    let (mut world, client) = world(&[]);
+    world.send(client, 2, ChannelOpen);
+    world.send(client, 2, ConfirmSelect { nowait: false });
+    world.hold = true;
+    world.publish(client, 1, "q1", "plain");
+    world.publish(client, 2, "q2", "confirmed");
+    world.disconnect(client);
+    let batches = world.session(client).unconfirmed_batches();
+    let discards = Vec::from_iter(batches.iter().map(|it| it.discards[0]));
+    assert_eq!(discards, [(Discard::PublishFailed, 1)]);
 }

@@ -8,6 +8,7 @@ use super::*;
 use crate::amqp10::publish::NODE_ALARM_BYTES_MAX;
 use crate::amqp091::tests::discards::discards;
 use crate::amqp091::tests::quotas::{self, Periods};
+use crate::amqp091::tests::unsent::force_close;
 use crate::definitions::{ApplyTo, PolicyKey, PolicyKind, PolicyRow, Quota};
 use crate::discards::Discard;
 
@@ -156,8 +157,15 @@ fn settlements_and_credit_overtake_a_transfer_beyond_the_allowance() {
 fn unread_settled_messages_are_counted() {
     let mut rig = Rig::new();
     let mut unread = BytesMut::from(frame::HEARTBEAT);
-    for (settled, more) in [(true, true), (true, false), (false, false), (true, false)] {
+    let frames = [
+        (0, true, true),
+        (0, true, false),
+        (1, false, false),
+        (2, true, false),
+    ];
+    for (id, settled, more) in frames {
         let transfer = Transfer {
+            delivery_id: Some(id),
             settled,
             more,
             ..Transfer::default()
@@ -251,6 +259,30 @@ fn user_id_of_another_user_is_unauthorized() {
                 .raw(&data(b"a"));
         });
         assert_eq!(rig.transfer(0, &message), [outcome]);
+    }
+}
+
+#[test]
+fn unread_message_that_only_its_first_frame_marks_as_settled_is_counted() {
+    let part = |is_first: bool| Transfer {
+        delivery_id: is_first.then_some(0),
+        settled: is_first,
+        more: is_first,
+        ..Transfer::default()
+    };
+    for is_first_read in [false, true] {
+        let mut rig = Rig::new();
+        rig.sender(0, "/queues/q1");
+        let mut unread = BytesMut::new();
+        match is_first_read {
+            true => drop(rig.send(&part(true), b"x")),
+            false => frame::encode_with_payload(&mut unread, 0, &part(true), b"x"),
+        }
+        frame::encode_with_payload(&mut unread, 0, &part(false), b"x");
+        force_close(&mut rig.world, rig.client);
+        rig.world.session(rig.client).discard_input(&unread);
+        let counted = discards(&mut rig.world, rig.client);
+        assert_eq!(counted, [(Discard::PublishFailed, 1)]);
     }
 }
 

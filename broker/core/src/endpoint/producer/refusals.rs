@@ -5,10 +5,10 @@
 //! failure at another node's transient queue is therefore reported only if that node survives.
 
 use warren_cluster_core::broken;
-use warren_cluster_core::ids::{Instant, NodeId};
+use warren_cluster_core::ids::{Instant, NodeId, ShardId};
 use warren_protocol::ReplyCode;
 
-use crate::discards::Discard;
+use crate::discards::{Discard, UnconfirmedBatch};
 use crate::endpoint::Endpoint;
 use crate::endpoint::context::StepContext;
 use crate::exception::Exception;
@@ -37,6 +37,29 @@ fn not_stored(cause: &str) -> Exception {
 }
 
 impl Endpoint {
+    /// The batch has the publishes first, and then the trace copies.
+    fn unconfirmed_batch(&self, number: u64) -> Option<(ShardId, UnconfirmedBatch)> {
+        let (shard, lost) = self.publisher.unconfirmed(number)?;
+        // Leaders of earlier versions report a full `reject-publish` queue as a refusal.
+        let is_requested = lost.has_own_batch && number < self.legacy_batches_end;
+        let publishes = match is_requested || broken!("refusal_ignored") {
+            true => 0,
+            false => lost.publishes,
+        };
+        // Only MQTT has client ids, and its publishes without confirms are those at QoS 0.
+        let reason = match self.principal.client_id {
+            Some(_) => Discard::AtMostOnce,
+            None => Discard::PublishFailed,
+        };
+        let discards = [(reason, publishes), (Discard::CopyFailed, lost.copies)];
+        (publishes > 0 || lost.copies > 0).then_some((shard, UnconfirmedBatch { number, discards }))
+    }
+
+    pub(crate) fn unconfirmed_batches(&self) -> Vec<UnconfirmedBatch> {
+        let numbers = self.publisher.in_flight();
+        Vec::from_iter(numbers.filter_map(|it| Some(self.unconfirmed_batch(it)?.1)))
+    }
+
     /// Counts the unconfirmed messages of a refused batch.
     ///
     /// # Errors
@@ -47,21 +70,15 @@ impl Endpoint {
         number: u64,
         cx: &StepContext<'_, '_>,
     ) -> Result<(), Exception> {
-        let Some((shard, lost)) = self.publisher.unconfirmed(number) else {
+        let Some((shard, batch)) = self.unconfirmed_batch(number) else {
             return Ok(());
         };
-        self.counters().discards[Discard::CopyFailed] += u64::from(lost.copies);
-        // Leaders of earlier versions report a full `reject-publish` queue as a refusal.
-        let is_requested = lost.has_own_batch && number < self.legacy_batches_end;
-        if lost.publishes == 0 || is_requested || broken!("refusal_ignored") {
-            return Ok(());
+        for (reason, count) in batch.discards {
+            self.counters().discards[reason] += u64::from(count);
         }
-        // Only MQTT has client ids, and its publishes without confirms are those at QoS 0.
-        let reason = match self.principal.client_id {
-            Some(_) => Discard::AtMostOnce,
-            None => Discard::PublishFailed,
+        let [(_, 1..), _] = batch.discards else {
+            return Ok(());
         };
-        self.counters().discards[reason] += u64::from(lost.publishes);
         let cause = match shard.host() {
             Some(node) if node != cx.env.home.node => {
                 self.missed(node, cx);

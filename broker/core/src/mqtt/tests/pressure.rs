@@ -118,6 +118,25 @@ fn unread_messages_at_qos_0_are_counted_also_after_a_takeover() {
 }
 
 #[test]
+fn messages_at_qos_0_that_cause_or_follow_an_error_are_counted() {
+    for size in [1, 100_000] {
+        let mut rig = Rig::new();
+        let client = rig.connect(clean(V311, "c"));
+        let payload = "0".repeat(size);
+        let publishes = [("\u{1}", 0), ("t", 0), ("t", 1), ("t", 0)];
+        let packets = publishes.map(|it| Packet::Publish(message(it.0, &payload, it.1)));
+        let input = packets.map(|it| it.to_vec(V311)).concat();
+        let (first, rest) = input.split_at(size / 2);
+        rig.world.bytes(client, first);
+        rig.world.bytes(client, rest);
+        rig.expect(client, &["closed"]);
+        let unread = &input[input.len() - rig.world.unread(client)..];
+        rig.world.session(client).discard_input(unread);
+        assert_eq!(discards(&mut rig.world, client), [(Discard::AtMostOnce, 3)]);
+    }
+}
+
+#[test]
 fn end_of_a_connection_is_awaited_only_if_it_has_a_subscription_or_a_will() {
     let mut rig = Rig::new();
     let will = Some(Will {

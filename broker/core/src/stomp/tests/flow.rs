@@ -85,6 +85,26 @@ fn unread_messages_without_a_receipt_are_counted() {
 }
 
 #[test]
+fn messages_without_a_receipt_behind_an_error_are_counted() {
+    let oversized = format!("SEND|destination:q1|receipt:1||{}", "x".repeat(40_000));
+    let unknown_exchange = "SEND|destination:/exchange/missing||x";
+    for (first, cut) in [(unknown_exchange, 0), (&oversized, 0), (&oversized, 20_000)] {
+        let mut node = Node::new();
+        node.endpoint_options().max_message_size = 30_000;
+        let client = node.client();
+        let plain = "SEND|destination:q1||x";
+        let input = [first, plain, plain].map(encode).concat().into_bytes();
+        node.bytes(client, &input[..cut]);
+        node.bytes(client, &input[cut..]);
+        assert!(node.session(client).is_finished());
+        let unread = &input[input.len() - node.unread(client)..];
+        node.session(client).discard_input(unread);
+        let discards = node.session(client).take_counters().discards;
+        assert_eq!(discards[Discard::PublishFailed], 2, "{cut}");
+    }
+}
+
+#[test]
 fn client_subscribes_and_acknowledges_behind_a_blocked_send() {
     for size in [1, 40_000] {
         let mut node = Node::new();

@@ -33,14 +33,14 @@ pub(super) mod suspensions;
 mod table;
 mod view;
 
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 use warren_broker_core::client::ClientSession;
-use warren_broker_core::discards::Discard;
+use warren_broker_core::discards::{Discard, Discards};
 use warren_cluster::cluster::Cluster;
 use warren_cluster::task::{spawn, spawn_blocking};
 use warren_cluster_core::ids::Time;
@@ -117,10 +117,20 @@ impl Broker {
     }
 
     /// Adds a session's last report. `is_listed` says that it has reported its socket before.
-    pub fn report_last(&self, report: SessionReport, is_listed: bool) {
+    pub fn report_last(&self, mut report: SessionReport, is_listed: bool) {
+        // A full inbox drops the report.
+        self.count_discards(&std::mem::take(&mut report.tally.discards));
         self.count_rejections(&report);
         lock(&self.statistics.suspensions).enter(report.id, &report.info);
         self.statistics.inbox.last(report, is_listed);
+    }
+
+    /// Adds discards that no report of a session contains.
+    pub(super) fn count_discards(&self, discards: &Discards) {
+        for reason in Discard::ALL.into_iter().filter(|it| discards[*it] > 0) {
+            let total = &self.statistics.discards[reason as usize];
+            total.fetch_add(discards[reason], Ordering::Relaxed);
+        }
     }
 
     /// A recent snapshot of this node.
