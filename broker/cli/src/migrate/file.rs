@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use warren_broker_model::definitions::mqtt::{SHARED_PREFIX, is_session_name};
 
 /// The vhost and the name of a queue or an exchange.
-fn key(object: &Value, name: &str) -> (String, String) {
+pub(super) fn key(object: &Value, name: &str) -> (String, String) {
     let text = |field: &str| object[field].as_str().unwrap_or_default().to_owned();
     (text("vhost"), text(name))
 }
@@ -118,6 +118,25 @@ pub(super) fn remove_sessions(
     missing.iter().filter(|it| vhosts.contains(&it.0)).count()
 }
 
+/// Removes session queues with their bindings, and the shared subscriptions that only they have.
+pub(super) fn remove_clients(file: &mut Value, is_removed: impl Fn(&(String, String)) -> bool) {
+    let (mut left, mut joined) = (BTreeSet::new(), BTreeSet::new());
+    for binding in section(file, "bindings").iter() {
+        let source = key(binding, "source");
+        if source.1.as_bytes().starts_with(SHARED_PREFIX) {
+            match is_removed(&key(binding, "destination")) {
+                true => left.insert(source),
+                false => joined.insert(source),
+            };
+        }
+    }
+    let groups = &left - &joined;
+    let is_kept = |it: &(String, String)| !is_removed(it) && !groups.contains(it);
+    section(file, "exchanges").retain(|it| !groups.contains(&key(it, "name")));
+    section(file, "queues").retain(|it| is_kept(&key(it, "name")));
+    section(file, "bindings").retain(|it| is_kept(&key(it, "destination")));
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -135,6 +154,25 @@ mod tests {
         let mut file = json!({ "queues": [kept[0], kept[1], removed[0], removed[1]] });
         let missing = remove_sessions(&mut file, |it| it.0 == "copied" && it.1 == first);
         assert_eq!((missing, &file["queues"]), (1, &json!(kept)));
+    }
+
+    #[test]
+    fn group_is_removed_together_with_its_last_member() {
+        let (own, common) = ("mqtt-share-own/t", "mqtt-share-common/t");
+        let named = |names: &[&str]| Vec::from_iter(names.iter().map(|it| json!({ "name": it })));
+        let kept = [binding(common, "queue", "b"), binding("x", "queue", common)];
+        let removed = [(own, "a"), (common, "a"), ("x", own)];
+        let removed = removed.map(|it| binding(it.0, "queue", it.1));
+        let bindings = [&kept[..], &removed].concat();
+        let mut file = json!({
+            "queues": named(&["a", "b", own, common]),
+            "exchanges": named(&[own, common]),
+            "bindings": bindings,
+        });
+        remove_clients(&mut file, |it| it.1 == "a");
+        let (queues, exchanges) = (named(&["b", common]), named(&[common]));
+        let expected = json!({ "queues": queues, "exchanges": exchanges, "bindings": kept });
+        assert_eq!(file, expected);
     }
 
     #[test]

@@ -156,7 +156,7 @@ fn hash(value: impl Hash) -> u64 {
 }
 
 /// Unlike [`hash`], it is the same in every build.
-fn stable_name(vhost: &str) -> String {
+pub(super) fn stable_name(vhost: &str) -> String {
     format!("{:016x}", link_hash(&[vhost.as_bytes()]))
 }
 
@@ -212,7 +212,7 @@ impl Local {
         *self.connection.borrow_mut() = connection;
     }
 
-    fn is_selected(&self, vhost: &str) -> bool {
+    pub(super) fn is_selected(&self, vhost: &str) -> bool {
         self.vhosts.is_empty() || self.vhosts.iter().any(|it| it == vhost)
     }
 
@@ -609,7 +609,11 @@ impl Local {
     pub(super) async fn import_bindings(&self, bindings: Vec<Value>) -> Result<()> {
         let file = json!({ "vhosts": [], "bindings": Value::Array(bindings) }).to_string();
         let chunks = file.as_bytes().chunks(CHUNK_BYTES);
-        let mut parts = vec![Part::Options(proto::ImportOptions::default())];
+        let options = proto::ImportOptions {
+            keep_sessions_in_use: true,
+            ..Default::default()
+        };
+        let mut parts = vec![Part::Options(options)];
         parts.extend(chunks.map(|it| Part::Chunk(Bytes::copy_from_slice(it))));
         let request = |part| proto::ImportRequest { part: Some(part) };
         let requests = Vec::from_iter(parts.into_iter().map(request));
@@ -709,27 +713,27 @@ impl Local {
     }
 
     pub(super) async fn has_parameter(&self, name: &str) -> Result<bool> {
-        let all = self.all_parameters().await?;
-        Ok(all.iter().any(|it| it.name == name))
-    }
-
-    async fn all_parameters(&self) -> Result<Vec<proto::Parameter>> {
-        let mut client =
-            ParametersClient::new(self.connection()).max_decoding_message_size(ANSWER_BYTES_MAX);
-        let response = client
-            .list_parameters(proto::ListParametersRequest {})
-            .await;
-        Ok(response.map_err(refused)?.into_inner().parameters)
+        Ok(self.parameters_with(name).await?.contains_key(name))
     }
 
     async fn parameters(&self, direction: Direction) -> Result<BTreeMap<String, Value>> {
-        let all = self.all_parameters().await?.into_iter();
-        let prefix = direction.parameter_prefix();
-        let own = all.filter(|it| it.name.starts_with(&prefix));
+        self.parameters_with(&direction.parameter_prefix()).await
+    }
+
+    pub(super) async fn parameters_with(&self, prefix: &str) -> Result<BTreeMap<String, Value>> {
+        let mut client =
+            ParametersClient::new(self.connection()).max_decoding_message_size(ANSWER_BYTES_MAX);
+        let response = client.list_parameters(proto::ListParametersRequest {});
+        let response = response.await.map_err(refused)?.into_inner();
+        let all = response.parameters.into_iter();
+        let own = all.filter(|it| it.name.starts_with(prefix));
         Ok(own.map(|it| (it.name, parse(&it.value))).collect())
     }
 
-    async fn set_parameters(&self, all: impl IntoIterator<Item = (String, Value)>) -> Result<()> {
+    pub(super) async fn set_parameters(
+        &self,
+        all: impl IntoIterator<Item = (String, Value)>,
+    ) -> Result<()> {
         let calls = all.into_iter().map(|(name, value)| {
             let mut client = ParametersClient::new(self.connection());
             let value = value.to_string();
@@ -740,7 +744,10 @@ impl Local {
         call_all(calls, false).await
     }
 
-    async fn clear_parameters(&self, names: impl IntoIterator<Item = String>) -> Result<()> {
+    pub(super) async fn clear_parameters(
+        &self,
+        names: impl IntoIterator<Item = String>,
+    ) -> Result<()> {
         let calls = names.into_iter().map(|name| {
             let mut client = ParametersClient::new(self.connection());
             let request = proto::ClearParameterRequest { name };

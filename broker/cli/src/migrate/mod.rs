@@ -4,6 +4,7 @@
 //! repeated. If there are too many queues for one shovel each, they take turns (`schedule`).
 
 mod check;
+mod copies;
 mod file;
 mod finish;
 mod held;
@@ -18,6 +19,7 @@ mod record;
 mod retained;
 mod round;
 mod schedule;
+mod sessions;
 mod settings;
 mod source;
 mod start;
@@ -39,7 +41,7 @@ use self::schedule::{Room, Schedules};
 use self::source::Source;
 use super::client::{self, Target};
 use super::cluster::seconds;
-use super::{definitions, output};
+use super::output;
 use warren_api::admin_v1 as proto;
 
 /// How long to wait for a queue of this cluster to have a leader, and how often to look.
@@ -117,6 +119,9 @@ enum Action {
         /// Also copy the MQTT sessions of clients that have already connected to this cluster.
         #[arg(long)]
         resubscribe: bool,
+        /// Also copy the MQTT sessions whose earlier copy has ended or expired in this cluster.
+        #[arg(long)]
+        recreate_sessions: bool,
     },
     /// Move the messages of all durable queues, and keep moving new ones until `finish`.
     Move {
@@ -177,13 +182,15 @@ pub(crate) fn run(arguments: Arguments) -> Result<i32> {
             Action::Definitions {
                 with_links,
                 resubscribe,
+                recreate_sessions,
                 ..
             } => {
                 let options = proto::ImportOptions {
                     keep_sessions_in_use: !resubscribe,
                     ..Default::default()
                 };
-                migration.import(*with_links, options).await
+                let recreates = *resubscribe || *recreate_sessions;
+                migration.import(*with_links, recreates, options).await
             }
             Action::Move { moving, streams } => {
                 migration.start(Direction::In, moving, *streams).await
@@ -331,7 +338,7 @@ impl Migration {
             keep_sessions_in_use: true,
             ..Default::default()
         };
-        let imported = self.import(false, options).await;
+        let imported = self.import(false, false, options).await;
         for finding in &findings {
             let label = if finding.is_obstacle {
                 "obstacle"
@@ -348,7 +355,12 @@ impl Migration {
         })
     }
 
-    async fn import(&self, with_links: bool, options: proto::ImportOptions) -> Result<i32> {
+    async fn import(
+        &self,
+        with_links: bool,
+        recreates_sessions: bool,
+        options: proto::ImportOptions,
+    ) -> Result<i32> {
         let mut file = self.source.definitions().await?;
         let exchanges = self.source.list("exchanges", EXCHANGE_COLUMNS).await?;
         let exchanges = file::missing_exchanges(&mut file, exchanges);
@@ -376,8 +388,8 @@ impl Migration {
                 ));
             }
         }
-        // This is the last step of a migration, which must not revive the sessions that have ended.
-        if with_links && options.keep_sessions_in_use {
+        // This is the last step of a migration, so no messages would follow a new session.
+        if with_links && !recreates_sessions {
             let present = self.local.queues().await?;
             if let skipped @ 1.. = file::remove_sessions(&mut file, |it| present.contains_key(it)) {
                 self.say(&format!(
@@ -386,8 +398,7 @@ impl Migration {
                 ));
             }
         }
-        let file = Box::new(std::io::Cursor::new(file.to_string()));
-        definitions::import_from(&self.target, file, options).await
+        self.import_file(file, options, recreates_sessions).await
     }
 
     /// The queues of the cluster that messages leave in this direction.

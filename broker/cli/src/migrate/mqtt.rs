@@ -85,7 +85,8 @@ pub(super) fn describe_left_behind(left: &Queues) -> Option<String> {
     Some(format!(
         "messages stay at the source for {} MQTT sessions that have ended in this cluster or are \
          newer than the migration, such as {example}; to move them, run `warren migrate \
-         definitions` and `move`; a client that has connected to this cluster needs --resubscribe",
+         definitions` and `move`; a session that has ended here needs --recreate-sessions, and a \
+         client that has another session here needs --resubscribe",
         filled.count() + 1
     ))
 }

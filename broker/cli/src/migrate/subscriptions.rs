@@ -12,11 +12,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
 use serde_json::{Value, json};
+use warren_broker_model::definitions::link_hash;
 use warren_broker_model::definitions::mqtt::{addressed_client, session_queue};
 
+use super::copies::{CopiedSession, Copies};
 use super::local::{Direction, Presence};
 use super::queues::{Key, Queue, Queues};
-use super::{Migration, mqtt};
+use super::{Migration, file, mqtt};
 use crate::output;
 
 const COLUMNS: &str = "columns=vhost,source,destination,routing_key,arguments";
@@ -33,13 +35,13 @@ struct Subscription {
 
 /// The subscriptions of one client in both clusters.
 #[derive(Default)]
-struct Session {
+pub(super) struct Session {
     source: BTreeSet<Subscription>,
     here: BTreeSet<Subscription>,
 }
 
 /// By vhost and client id.
-type Sessions = BTreeMap<Key, Session>;
+pub(super) type Sessions = BTreeMap<Key, Session>;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Loss {
@@ -69,11 +71,12 @@ impl Loss {
             ),
             Self::Missing => format!(
                 "{count} MQTT sessions of the source, {example}, have ended in this cluster or are \
-                 newer than its definitions; to copy them, run `warren migrate definitions`"
+                 newer than its definitions; to copy them, run `warren migrate definitions`, with \
+                 --recreate-sessions for those that have ended"
             ),
             Self::Ambiguous => format!(
                 "at least {count} MQTT sessions, {example}, have resumed in this cluster with \
-                 other subscriptions than at the source, so moved messages may be dropped; make \
+                 other subscriptions than at the source, so they may miss messages; make \
                  their clients subscribe again"
             ),
         })
@@ -114,7 +117,25 @@ impl Subscription {
     }
 }
 
+fn filters(all: &BTreeSet<Subscription>) -> BTreeSet<(String, String)> {
+    all.iter().map(Subscription::filter).collect()
+}
+
 impl Session {
+    /// A hash of the filters at the source.
+    pub(super) fn source_filters(&self) -> u32 {
+        let filters = filters(&self.source);
+        let parts = filters
+            .iter()
+            .flat_map(|it| [it.0.as_bytes(), it.1.as_bytes()]);
+        link_hash(&Vec::from_iter(parts)) as u32
+    }
+
+    /// That hash, if this cluster has the same filters.
+    pub(super) fn common_filters(&self) -> Option<u32> {
+        (filters(&self.source) == filters(&self.here)).then(|| self.source_filters())
+    }
+
     fn is_waiting(&self, presence: Presence) -> bool {
         // RabbitMQ's queue for QoS 0 is not listed as a session.
         presence == Presence::Imported || (presence == Presence::Absent && !self.here.is_empty())
@@ -131,11 +152,8 @@ impl Session {
     }
 
     /// `is_suspect` means that the source has messages for the client, or that the subscriptions
-    /// were outdated before it connected. Otherwise the changes count as the client's own.
+    /// were outdated when it connected. Otherwise the changes count as the client's own.
     fn loss(&self, presence: Presence, is_suspect: bool) -> Option<Loss> {
-        let filters = |all: &BTreeSet<Subscription>| {
-            BTreeSet::from_iter(all.iter().map(Subscription::filter))
-        };
         match presence {
             _ if self.source == self.here => None,
             Presence::Resumed => (is_suspect && filters(&self.source) != filters(&self.here))
@@ -146,7 +164,7 @@ impl Session {
     }
 }
 
-fn client_of((vhost, queue): &Key) -> Option<Key> {
+pub(super) fn client_of((vhost, queue): &Key) -> Option<Key> {
     let (client, _) = addressed_client(queue.as_bytes())?;
     Some((vhost.clone(), output::lossy(client)))
 }
@@ -163,6 +181,39 @@ fn sessions_among(from: &Queues) -> Sessions {
     clients.map(|it| (it, Session::default())).collect()
 }
 
+/// The sessions in a definitions file of the source.
+pub(super) fn sessions_in_file(file: &Value) -> Sessions {
+    let section = |name: &str| file[name].as_array().into_iter().flatten();
+    let clients = section("queues").filter_map(|it| client_of(&file::key(it, "name")));
+    let mut sessions = Sessions::from_iter(clients.map(|it| (it, Session::default())));
+    for (queue, subscription) in section("bindings").filter_map(Subscription::of_json) {
+        if let Some(session) = client_of(&queue).and_then(|it| sessions.get_mut(&it)) {
+            session.source.insert(subscription);
+        }
+    }
+    sessions
+}
+
+/// Notes the filters that both clusters have. Returns the clients whose filters at the source have
+/// changed since both clusters last agreed.
+fn compare_with_copies(sessions: &Sessions, copies: &mut Copies) -> BTreeSet<Key> {
+    let mut changed = BTreeSet::new();
+    for (client, session) in sessions {
+        let Some(copy) = copies.get(client) else {
+            continue;
+        };
+        if let filters @ Some(_) = session.common_filters() {
+            copies.insert(client, CopiedSession { filters, ..copy });
+        } else if copy
+            .filters
+            .is_some_and(|it| it != session.source_filters())
+        {
+            changed.insert(client.clone());
+        }
+    }
+    changed
+}
+
 /// A passive declare is exact, but does not count the messages that a consumer holds.
 fn may_have_messages(queue: &Queue) -> bool {
     let may_be_held = queue.consumers != Some(0) && queue.messages > Some(0);
@@ -173,7 +224,10 @@ impl Migration {
     /// Adds the missing subscriptions, and returns a sentence for each kind of difference that
     /// remains. It must run before messages move, because it looks at the source's backlog.
     pub(super) async fn repair_subscriptions(&self, from: &Queues) -> Result<Vec<String>> {
-        let mut sessions = self.differing_sessions(from).await?;
+        let mut sessions = self.read_sessions(from).await?;
+        let mut copies = Copies::load(&self.local).await?;
+        compare_with_copies(&sessions, &mut copies);
+        sessions.retain(|_, it| it.source != it.here);
         let clients = Vec::from_iter(sessions.keys().cloned());
         let presences = self.local.presences(&clients).await?;
         let mut additions = Vec::new();
@@ -195,6 +249,8 @@ impl Migration {
         let resumed = Vec::from_iter(resumed.map(|it| it.0));
         let mut suspects = self.clients_with_backlog(from, &resumed).await?;
         suspects.extend(self.local.remembered(Loss::Outdated.name()).await?);
+        suspects.extend(compare_with_copies(&sessions, &mut copies));
+        copies.save(&self.local).await?;
 
         let mut sentences = Vec::new();
         for loss in [Loss::Outdated, Loss::Missing, Loss::Ambiguous] {
@@ -216,7 +272,7 @@ impl Migration {
         Ok(sentences)
     }
 
-    async fn differing_sessions(&self, from: &Queues) -> Result<Sessions> {
+    async fn read_sessions(&self, from: &Queues) -> Result<Sessions> {
         let mut sessions = sessions_among(from);
         if sessions.is_empty() {
             return Ok(sessions);
@@ -231,11 +287,10 @@ impl Migration {
             }
         }
         self.read_local_subscriptions(&mut sessions).await?;
-        sessions.retain(|_, it| it.source != it.here);
         Ok(sessions)
     }
 
-    async fn read_local_subscriptions(&self, sessions: &mut Sessions) -> Result<()> {
+    pub(super) async fn read_local_subscriptions(&self, sessions: &mut Sessions) -> Result<()> {
         for session in sessions.values_mut() {
             session.here.clear();
         }

@@ -113,12 +113,13 @@ pub(crate) fn late_subscription_is_copied_until_its_client_switches_and_is_then_
     };
     let (http, amqp) = (old.address("http"), old.address("amqp"));
     let run = |words, code| migrate(&new, (&http, &amqp), words, code);
-    for client in ["waiting", "switched", "changed"] {
+    for client in ["waiting", "switched", "changed", "without-messages"] {
         subscribe(&old_running, client, "early")?;
     }
     run("definitions", 0)?;
     subscribe(&old_running, "waiting", "late")?;
     subscribe(&old_running, "switched", "late")?;
+    subscribe(&old_running, "without-messages", "quiet")?;
     let mut backend = connect(&old_running, &Login::clean("backend"))?;
     backend.publish(Publish {
         qos: QoS::AtLeastOnce,
@@ -129,6 +130,7 @@ pub(crate) fn late_subscription_is_copied_until_its_client_switches_and_is_then_
     })?;
     backend.disconnect()?;
     subscribe(&running, "switched", "early")?;
+    subscribe(&running, "without-messages", "early")?;
     subscribe(&running, "changed", "other")?;
 
     ensure!(run("move", 0)?.contains("copying 1 MQTT subscriptions"));
@@ -136,7 +138,7 @@ pub(crate) fn late_subscription_is_copied_until_its_client_switches_and_is_then_
     device.expect_message("on")?;
     device.disconnect()?;
     let report = run("finish --quiet-period 1", 3)?;
-    let loss = "at least 1 MQTT sessions, such as that of client 'switched'";
+    let loss = "at least 2 MQTT sessions, such as that of client 'switched'";
     ensure!(report.contains(loss), "{report}");
     run("finish --quiet-period 1 --accept-mqtt-losses", 0).map(drop)
 }
@@ -176,8 +178,12 @@ pub(crate) fn repeated_import_leaves_the_sessions_of_clients_that_have_switched(
     run("definitions --with-links")?;
     ensure!(!has_queue("ended")?);
     subscribe("late")?;
-    run("definitions")?;
+    let report = run("definitions")?;
     ensure!(filters(&api, "late")? == ["a", "b"]);
+    ensure!(!has_queue("clean")? && !has_queue("ended")?);
+    ensure!(report.contains("skipped 2 MQTT sessions"), "{report}");
+    run("definitions --recreate-sessions")?;
+    ensure!(filters(&api, "ended")? == ["a", "b"]);
     ensure!(filters(&api, "changed")? == ["b"]);
     ensure!(!has_queue("clean")?);
     run("definitions --resubscribe")?;
