@@ -14,7 +14,8 @@ use super::{MqttOptions, keys};
 use crate::auth::access::{Access, Resource};
 use crate::auth::need::{Need, OwnedNeed};
 use crate::definitions::mqtt::{
-    addressed_client, client_of_clean_queue, is_session_name, session_queue,
+    CLIENT_ID, addressed_client, client_of_clean_queue, is_anonymous_clean_queue, is_session_name,
+    session_queue,
 };
 use crate::definitions::{DestinationKind, QueueKind};
 use crate::glob;
@@ -165,7 +166,7 @@ pub fn subscribers(
         let name = &binding.destination;
         if binding.destination_kind == DestinationKind::Queue
             && is_session_name(name)
-            && let Some(id) = client_in_name(vhost, name)
+            && let Some(id) = client_of_queue(vhost, name)
             && lowest.admits(id)
             && overlap(&key, &binding.routing_key, b'.', b"*")
             && let Some(queue) = vhost.queue(name)
@@ -174,7 +175,7 @@ pub fn subscribers(
             && group.is_none_or(|_| group == own_group)
             && filters_overlap(filter, own)
             // The queue outlives the decoded binding.
-            && let Some(id) = client_in_name(vhost, &queue.name)
+            && let Some(id) = client_of_queue(vhost, &queue.name)
         {
             lowest.insert(id);
         }
@@ -182,7 +183,14 @@ pub fn subscribers(
     lowest.finish()
 }
 
-fn client_in_name<'a>(vhost: &Vhost, queue: &'a [u8]) -> Option<&'a [u8]> {
+fn client_of_queue<'a>(vhost: &'a Vhost, queue: &'a [u8]) -> Option<&'a [u8]> {
+    if is_anonymous_clean_queue(queue)
+        && let Some(found) = vhost.queue(queue)
+        && found.row.is_exclusive()
+        && found.is_declared_by_mqtt()
+    {
+        return found.row.arguments.get(CLIENT_ID)?.as_long_str();
+    }
     let addressed = addressed_client(queue).map(|it| it.0);
     match (addressed, client_of_clean_queue(queue)) {
         (Some(_), Some(clean)) if vhost.queue(queue)?.row.is_exclusive() => Some(clean),

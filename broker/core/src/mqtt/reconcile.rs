@@ -19,7 +19,9 @@ use super::subscribe::Response;
 use super::subscriptions::{Subscription, binding_key, is_shared};
 use super::{CHANNEL, MqttSession};
 use crate::client::Started;
-use crate::definitions::mqtt::{MARKER, clean_queue_prefix, session_queue};
+use crate::definitions::mqtt::{
+    CLIENT_ID, MARKER, clean_queue_prefix, is_anonymous_clean_queue, session_queue,
+};
 use crate::definitions::{Bind, DeclareExchange, DeclareQueue, DestinationKind, QueueKind};
 use crate::endpoint::context::StepContext;
 use crate::endpoint::{consumer, short};
@@ -338,7 +340,8 @@ impl MqttSession {
         // The name is generated, because the previous connection's queue may still exist.
         let prefix = clean_queue_prefix(self.terms.client_id.as_bytes());
         let random = self.client.endpoint.random.next_u64();
-        let arguments = classic(default_kind)
+        let name = server_names::generate(&prefix, cx.env.home.node, random);
+        let mut arguments = classic(default_kind)
             .with(MARKER, true)
             .with(
                 "x-max-length",
@@ -348,8 +351,11 @@ impl MqttSession {
                 "x-max-length-bytes",
                 i64::from(self.options.clean_queue_bytes_max),
             );
+        if is_anonymous_clean_queue(&name) {
+            arguments = arguments.with(CLIENT_ID, &*self.terms.client_id);
+        }
         Operation::DeclareQueue(DeclareQueue {
-            name: server_names::generate(&prefix, cx.env.home.node, random),
+            name,
             passive: false,
             durable: false,
             exclusive: true,

@@ -28,6 +28,8 @@ pub const SHARED_PREFIX: &[u8] = b"mqtt-share-";
 /// The argument of the queues that MQTT connections declare. Their names are not reserved,
 /// so a name does not show that MQTT may limit or delete a queue.
 pub const MARKER: &str = "x-mqtt";
+/// The argument with the client id of a clean session, if the name of its queue lacks that id.
+pub const CLIENT_ID: &str = "x-mqtt-client-id";
 /// The binding argument with the options of a subscription.
 pub const OPTIONS: &str = "x-mqtt-options";
 
@@ -214,6 +216,12 @@ pub fn clean_queue_prefix(client_id: &[u8]) -> Vec<u8> {
         true => prefix,
         false => SESSION_PREFIX[..SESSION_PREFIX.len() - 1].to_vec(),
     }
+}
+
+/// Whether a name was generated from a [`clean_queue_prefix`] without a client id.
+#[must_use]
+pub fn is_anonymous_clean_queue(queue: &[u8]) -> bool {
+    is_session_name(queue) && queue.len() == SESSION_PREFIX.len() - 1 + GENERATED_BYTES
 }
 
 /// The client id in a name that was generated from [`clean_queue_prefix`].

@@ -2,7 +2,7 @@
 
 use super::rig::*;
 use crate::client::Direction;
-use crate::definitions::mqtt::DEVICES_SINCE;
+use crate::definitions::mqtt::{CLIENT_ID_BYTES_MAX, DEVICES_SINCE};
 use crate::definitions::{ClientRule, RuleKind, Selector};
 use crate::mqtt::inspect::{self, IdRange};
 use crate::operations::client_rules::{self, BAN_SECONDS_MAX, TRACES_MAX, WIDE_BANS_PER_VHOST_MAX};
@@ -220,4 +220,14 @@ fn search_by_topic_finds_clean_persistent_and_shared_subscribers_in_pages() {
     let queue = inspect::persistent_queue(vhost, b"b").unwrap();
     let listed = inspect::subscriptions(vhost, queue, &rig.options);
     assert_eq!(&*listed[0].filter, "$share/g/site/8/state");
+}
+
+#[test]
+fn search_by_topic_finds_clean_sessions_whose_ids_do_not_fit_into_a_queue_name() {
+    let mut rig = rig();
+    let ids = [214, 215, CLIENT_ID_BYTES_MAX].map(|it| "x".repeat(it));
+    for id in &ids {
+        rig.subscriber(clean(V5, id), "t", 0);
+    }
+    assert_eq!(rig.subscribers("t", ALL), ids);
 }
