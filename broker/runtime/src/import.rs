@@ -206,7 +206,10 @@ async fn plan_and_commit(
             // Uploading the file may have taken hours, and reporting the entries minutes.
             permit.await.map_err(ImportError::NotAllowed)?;
         }
-        if options.dry_run || commit(broker, transactions, &mut sessions, listener).await? {
+        let is_done =
+            options.dry_run || commit(broker, transactions, &mut sessions, listener).await?;
+        sessions.end_plan(broker).await;
+        if is_done {
             outcome.created = outcome.created.saturating_sub(sessions.withdrawn());
             outcome.notes.extend(later_notes);
             outcome.notes.extend(sessions.notes().lines());
@@ -372,7 +375,7 @@ pub async fn commit(
         if let Unit::Vhost(vhost) = &planned.unit
             && !sessions
                 .withdraw(broker, vhost, &mut planned.transaction)
-                .await
+                .await?
         {
             return flight.drain_to(0).await.map(|_| false);
         }

@@ -1,17 +1,22 @@
-//! Keeps a former owner of a persistent session from changing its subscriptions (rule 18).
+//! Keeps a former owner of a persistent session from changing its subscriptions (rule 18), and an
+//! import from undoing an UNSUBSCRIBE (rule 23).
 //!
 //! Bindings are in shard 0, which does not know a session's owner. Each change therefore requires
 //! the version that the queue's row had before the store recorded the start of that change. A new
 //! owner that finds such a record rewrites the row before it reads the bindings.
 
 use warren_cluster_core::rows::Precondition;
+use warren_protocol::mqtt::QoS;
 
 use super::failure::Failure;
 use super::reconcile::Changes;
+use super::subscribe::permission_name;
 use super::subscriptions::Subscription;
 use super::{CHANNEL, MqttSession};
-use crate::client::Started;
+use crate::auth::access::{Access, Resource};
+use crate::client::{Need, Started};
 use crate::definitions::BindingKey;
+use crate::definitions::mqtt::IMPORT_PARAMETER;
 use crate::endpoint::context::StepContext;
 use crate::operations::Operation;
 use crate::shard::mqtt::Connected;
@@ -40,6 +45,23 @@ impl MqttSession {
         let writes = changes.values().flatten().any(is_missing)
             || !self.outdated_bindings(changes, vhost, queue).is_empty();
         writes.then(|| Precondition::Unchanged(queue.row_key(), queue.version()))
+    }
+
+    /// Whether an UNSUBSCRIBE must write the row of the session's queue, because an import may have
+    /// found the session unused and may be about to bind it. `None` means that it has to wait.
+    pub(super) fn must_fence_import(&mut self, cx: &mut StepContext<'_, '_>) -> Option<bool> {
+        let is_importing = cx.env.topology.global_parameter(IMPORT_PARAMETER).is_some();
+        if !is_importing || !self.terms.is_persistent {
+            return Some(false);
+        }
+        // Without one of these permissions, the client could not resume a session with a queue.
+        let id = &self.terms.client_id;
+        let names = [QoS::AtMostOnce, QoS::AtLeastOnce].map(|qos| permission_name(id, qos));
+        let needs = names
+            .each_ref()
+            .map(|name| Need::Resource(Access::Configure, Resource::Queue(name)));
+        let may_start = self.client.may_start_request(&needs, cx);
+        may_start.then(|| needs.iter().any(|it| self.client.check(*it, cx).is_ok()))
     }
 
     /// Makes the unfinished changes of earlier owners fail. Returns false if that has to wait.

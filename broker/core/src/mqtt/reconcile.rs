@@ -44,6 +44,7 @@ pub(super) type Changes = BTreeMap<Box<str>, Option<Subscription>>;
 enum Stage {
     Start,
     DeclareQueue,
+    FenceImport,
     Record,
     DeclareGroups,
     Bind,
@@ -58,7 +59,8 @@ impl Stage {
     fn next(self) -> Option<Self> {
         Some(match self {
             Self::Start => Self::DeclareQueue,
-            Self::DeclareQueue => Self::Record,
+            Self::DeclareQueue => Self::FenceImport,
+            Self::FenceImport => Self::Record,
             Self::Record => Self::DeclareGroups,
             Self::DeclareGroups => Self::Bind,
             Self::Bind => Self::Unbind,
@@ -104,6 +106,10 @@ impl Reconciliation {
 
     fn added(&self) -> impl Iterator<Item = &Subscription> {
         self.changes.values().flatten()
+    }
+
+    fn fences_import(&self) -> bool {
+        matches!(self.response, Response::UnsubAck { fences_import, .. } if fences_import)
     }
 
     fn groups(&self) -> impl Iterator<Item = (Vec<u8>, &Subscription)> {
@@ -213,8 +219,13 @@ impl MqttSession {
         if state.stage == Stage::Record {
             self.record_change(state, vhost, cx)?;
         }
+        if state.stage == Stage::FenceImport && state.fences_import() {
+            let queue = vhost.require_queue(&session_queue(self.terms.client_id.as_bytes()))?;
+            return Ok(vec![Operation::FenceQueue(queue.id())]);
+        }
         let Some(queue) = self.queue else {
-            if state.stage == Stage::DeclareQueue && state.added().next().is_some() {
+            let needs_queue = state.added().next().is_some() || state.fences_import();
+            if state.stage == Stage::DeclareQueue && needs_queue {
                 return Ok(vec![self.declare_session_queue(vhost, default_kind, cx)]);
             }
             return Ok(Vec::new());
@@ -223,7 +234,7 @@ impl MqttSession {
         let queue = topology.queue(queue).ok_or_else(deleted)?;
         let options = &self.options;
         Ok(match state.stage {
-            Stage::Start | Stage::DeclareQueue | Stage::Record => Vec::new(),
+            Stage::Start | Stage::DeclareQueue | Stage::FenceImport | Stage::Record => Vec::new(),
             Stage::DeclareGroups => self.declare_groups(state, vhost),
             Stage::Bind => state
                 .added()

@@ -44,6 +44,8 @@ pub(super) enum Response {
     UnsubAck {
         id: u16,
         codes: Vec<u8>,
+        /// See [`MqttSession::must_fence_import`].
+        fences_import: bool,
     },
 }
 
@@ -262,6 +264,9 @@ impl MqttSession {
         if !self.may_change(packet.filters.iter().count(), cx)? {
             return Ok(Handled::Later);
         }
+        let Some(fences_import) = self.must_fence_import(cx) else {
+            return Ok(Handled::Later);
+        };
         let mut changes = Changes::new();
         let codes = packet.filters.iter().map(|filter| {
             if !is_valid_filter(filter, &self.options) {
@@ -277,7 +282,12 @@ impl MqttSession {
         });
         let (id, codes) = (packet.id, codes.collect());
         self.cancel_retained(|filter| changes.contains_key(filter));
-        self.change(changes, Response::UnsubAck { id, codes }, cx)
+        let response = Response::UnsubAck {
+            id,
+            codes,
+            fences_import,
+        };
+        self.change(changes, response, cx)
     }
 
     fn change(
@@ -409,7 +419,7 @@ impl MqttSession {
                 }));
                 denial.map_or(Ok(()), Err)?;
             }
-            Response::UnsubAck { id, ref codes } => {
+            Response::UnsubAck { id, ref codes, .. } => {
                 self.send_if_it_fits(&Packet::UnsubAck(Results {
                     id,
                     properties,

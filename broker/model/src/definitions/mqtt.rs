@@ -30,6 +30,9 @@ pub const SHARED_PREFIX: &[u8] = b"mqtt-share-";
 pub const MARKER: &str = "x-mqtt";
 /// The argument with the client id of a clean session, if the name of its queue lacks that id.
 pub const CLIENT_ID: &str = "x-mqtt-client-id";
+/// The global parameter that exists while an import adds subscriptions which a client's later
+/// UNSUBSCRIBE must prevent (decision 0160).
+pub const IMPORT_PARAMETER: &str = "internal_session_import";
 /// The binding argument with the options of a subscription.
 pub const OPTIONS: &str = "x-mqtt-options";
 

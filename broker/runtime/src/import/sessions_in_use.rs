@@ -3,8 +3,11 @@
 //! An UNSUBSCRIBE leaves no trace. Any contact since the definitions were written therefore counts,
 //! because a client never notices a subscription that an import has added or removed.
 //!
-//! Invariant: a binding is submitted only if its session was unused both after the plan's topology
-//! was taken and immediately before the binding's transaction.
+//! Invariants:
+//! - A binding is submitted only if its session was unused both after the plan's topology was taken
+//!   and immediately before the binding's transaction.
+//! - An UNSUBSCRIBE after that check makes the transaction conflict. All nodes have
+//!   [`IMPORT_PARAMETER`] before the check, and their connections then write the queue's row.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,16 +15,20 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use warren_broker_core::definitions::mqtt::{
-    DEVICES_SINCE, SHARED_PREFIX, addressed_client, is_session_name,
+    DEVICES_SINCE, IMPORT_PARAMETER, SHARED_PREFIX, addressed_client, is_session_name,
 };
-use warren_broker_core::definitions::{BindingKey, DestinationKind, kind};
+use warren_broker_core::definitions::{
+    BindingKey, DestinationKind, ParameterKey, ParameterRow, RowStore, kind,
+};
 use warren_broker_core::interchange::{Definitions, Notes, Origin, skipped_subscriptions_note};
 use warren_broker_core::shard::mqtt::{LISTED_MAX, MqttReply, MqttRequest, Query, SessionSummary};
 use warren_broker_core::topology::{Queue, Vhost};
 use warren_cluster_core::ids::ShardId;
-use warren_cluster_core::rows::{RowKey, Transaction, Write};
+use warren_cluster_core::rows::{Committed, Precondition, RowKey, Transaction, Version, Write};
 
+use super::ImportError;
 use crate::broker::Broker;
+use crate::broker::operations::decided;
 
 /// The queue names that are examined without a yield.
 const BATCH_NAMES: usize = 4 * LISTED_MAX;
@@ -38,6 +45,12 @@ pub struct SessionsInUse {
     silent_shards: BTreeSet<ShardId>,
     /// The number of bindings that were removed from the current plan, by vhost.
     withdrawn: BTreeMap<String, usize>,
+    /// The version of [`IMPORT_PARAMETER`], once the current plan has written it.
+    announced: Option<Version>,
+}
+
+fn announcement() -> RowKey {
+    ParameterKey::global(IMPORT_PARAMETER).encode()
 }
 
 impl SessionsInUse {
@@ -77,19 +90,30 @@ impl SessionsInUse {
         broker: &Broker,
         vhost: &str,
         transaction: &mut Transaction,
-    ) -> bool {
-        let present = broker.topology().vhost(vhost).cloned();
-        let Some(present) = present.filter(|_| self.origin.is_some()) else {
-            return true;
-        };
-        let pruned = self.pruned_sessions(vhost, transaction);
-        if !self.find(broker, &present, &pruned).await.is_empty() {
-            return false;
+    ) -> Result<bool, ImportError> {
+        if self.origin.is_none() {
+            return Ok(true);
         }
         let subscriptions = transaction.writes.iter().filter_map(new_subscription);
         let mut names = Vec::from_iter(subscriptions.map(|it| it.queue));
         names.dedup();
+        if !names.is_empty() {
+            self.announce(broker).await?;
+            let is_announced = Precondition::Present(announcement());
+            transaction.preconditions.push(is_announced);
+        }
+        let Some(present) = broker.topology().vhost(vhost).cloned() else {
+            return Ok(true);
+        };
+        let pruned = self.pruned_sessions(vhost, transaction);
+        if !self.find(broker, &present, &pruned).await.is_empty() {
+            return Ok(false);
+        }
         let in_use = self.find(broker, &present, &names).await;
+        let unused = names.iter().filter(|it| !in_use.contains(**it));
+        let queues = unused.filter_map(|it| present.queue(it.as_bytes()));
+        let guards = queues.map(|it| Precondition::Unchanged(it.row_key(), it.version()));
+        transaction.preconditions.extend(guards);
         let mut needs_plan = in_use
             .iter()
             .any(|it| present.queue(it.as_bytes()).is_none());
@@ -101,7 +125,37 @@ impl SessionsInUse {
             *self.withdrawn.entry(vhost.to_owned()).or_default() += 1;
             false
         });
-        !needs_plan
+        Ok(!needs_plan)
+    }
+
+    async fn announce(&mut self, broker: &Broker) -> Result<(), ImportError> {
+        if self.announced.is_none() {
+            let transaction = Transaction {
+                preconditions: Vec::new(),
+                writes: vec![Write::Put {
+                    row: announcement(),
+                    value: ParameterRow::new(true).encode(),
+                }],
+            };
+            match decided(broker.commit(RowStore::Replicated, transaction)).await? {
+                Some(Committed::Yes { first }) => self.announced = Some(first),
+                _ => return Err(ImportError::Refused),
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes [`IMPORT_PARAMETER`] after the last transaction of a plan, unless another import has
+    /// written it since. A parameter that stays only makes each UNSUBSCRIBE take one more commit.
+    pub(super) async fn end_plan(&mut self, broker: &Broker) {
+        if let Some(version) = self.announced.take() {
+            let row = announcement();
+            let transaction = Transaction {
+                preconditions: vec![Precondition::Unchanged(row.clone(), version)],
+                writes: vec![Write::Delete { row }],
+            };
+            _ = decided(broker.commit(RowStore::Replicated, transaction)).await;
+        }
     }
 
     /// The file's session queues that were unused at the plan and that lose a binding.
@@ -149,7 +203,6 @@ impl SessionsInUse {
         let mut found = BTreeSet::new();
         let skips_missing = self.origin == Some(Origin::OldCluster);
         for batch in names.chunks(BATCH_NAMES) {
-            tokio::task::yield_now().await;
             // The names of each client's queues.
             let mut clients = BTreeMap::<Bytes, Vec<&str>>::new();
             for name in batch {
@@ -172,6 +225,7 @@ impl SessionsInUse {
                     Err(shard) => _ = self.silent_shards.insert(shard),
                 }
             }
+            tokio::task::yield_now().await;
         }
         found
     }

@@ -1,7 +1,11 @@
 //! Tests MQTT clients that connect between the plan of an import and its commit.
 
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::task::Poll;
+
 use tokio::sync::mpsc;
-use warren_broker_core::definitions::mqtt::DEVICES_SINCE;
+use warren_broker_core::definitions::mqtt::{DEVICES_SINCE, IMPORT_PARAMETER};
 use warren_broker_core::interchange::{Origin, parse};
 use warren_runtime::import::{ImportOptions, import};
 
@@ -22,11 +26,20 @@ async fn migrate(
     prune: bool,
     before_commit: impl Future<Output = ()> + Send,
 ) -> Vec<String> {
-    let queues = QUEUES.map(|name| {
+    import_sessions(node, (&QUEUES, subscribed), prune, before_commit).await
+}
+
+async fn import_sessions(
+    node: &Node,
+    (queues, subscribed): (&[&str], &[&str]),
+    prune: bool,
+    before_commit: impl Future<Output = ()> + Send,
+) -> Vec<String> {
+    let queues = Vec::from_iter(queues.iter().map(|name| {
         serde_json::json!({
             "vhost": "/", "name": name, "durable": true, "arguments": { "x-mqtt": true },
         })
-    });
+    }));
     let bindings = Vec::from_iter(subscribed.iter().map(|name| {
         serde_json::json!({
             "vhost": "/", "source": "amq.topic", "destination": name,
@@ -89,5 +102,49 @@ async fn subscription_is_not_pruned_if_its_client_connects_between_plan_and_comm
     let bindings = exported.contents["/"].bindings.values();
     let bound = Vec::from_iter(bindings.map(|it| &*it.destination));
     assert_eq!(bound, [QUEUES[0]]);
+    stop(node).await;
+}
+
+/// Polls a future this often, each time after it was woken. Returns whether it has completed.
+async fn advance(mut future: Pin<&mut impl Future>, mut polls: usize) -> bool {
+    poll_fn(|cx| match polls.checked_sub(1) {
+        Some(rest) => {
+            polls = rest;
+            future.as_mut().poll(cx).map(|_| true)
+        }
+        None => Poll::Ready(false),
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unsubscribe_at_any_step_of_an_import_is_not_undone() {
+    let (node, address) = start(Mqtt, &[]).await;
+    let is_upgraded = async || node.broker.topology().cluster_version() >= DEVICES_SINCE;
+    eventually("the cluster has its version", is_upgraded).await;
+    for has_queue in [false, true] {
+        for step in 0.. {
+            let id = format!("{}{step:03}", u8::from(has_queue));
+            let queue = format!("mqtt-subscription-{id}qos1");
+            if has_queue {
+                import_sessions(&node, (&[&queue], &[]), false, async {}).await;
+            }
+            let queues = [&*queue];
+            let mut importing = pin!(import_sessions(&node, (&queues, &queues), false, async {}));
+            if advance(importing.as_mut(), step).await {
+                break;
+            }
+            let connect = b"\x10\x10\0\x04MQTT\x04\0\0\0\0\x04";
+            let packets = [connect, id.as_bytes(), UNSUBSCRIBE].concat();
+            let mut device = Socket::open(address, &packets).await;
+            device.read_until(UNSUBACK).await;
+            importing.await;
+            let topology = Arc::clone(&node.broker.topology());
+            let mut bindings = topology.vhost("/").expect("exists").bindings();
+            let is_bound = bindings.any(|it| *it.destination == *queue.as_bytes());
+            assert!(!is_bound, "{id}");
+            assert!(topology.global_parameter(IMPORT_PARAMETER).is_none());
+        }
+    }
     stop(node).await;
 }
