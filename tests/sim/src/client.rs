@@ -442,27 +442,31 @@ impl Client {
                 self.hang_up(checker);
             }
             Method::ConnectionOpenOk(_) => self.send(|out| ChannelOpen.encode_frame(CHANNEL, out)),
-            method => match self.role {
-                Role::Churner { id } => self.handle_churn(id, method, checker),
-                Role::Worker => self.handle_as_worker(method, checker),
-                Role::Instance => self.handle_as_instance(method, checker),
-                Role::AutoDelete { id } => {
-                    if !self.handle_auto_delete_method(id, method, checker) {
-                        self.handle_shared_queue_method(method, checker);
-                    }
+            method => self.handle_channel_method(method, checker),
+        }
+    }
+
+    fn handle_channel_method(&mut self, method: &Method<'_>, checker: &mut Checker) {
+        match self.role {
+            Role::Churner { id } => self.handle_churn(id, method, checker),
+            Role::Worker => self.handle_as_worker(method, checker),
+            Role::Instance => self.handle_as_instance(method, checker),
+            Role::AutoDelete { id } => {
+                if !self.handle_auto_delete_method(id, method, checker) {
+                    self.handle_shared_queue_method(method, checker);
                 }
-                Role::Caller => {
-                    if !self.called(method, checker) {
-                        self.handle_shared_queue_method(method, checker);
-                    }
+            }
+            Role::Caller => {
+                if !self.called(method, checker) {
+                    self.handle_shared_queue_method(method, checker);
                 }
-                Role::Owner { id } => {
-                    if !self.handle_exclusive_method(id, method, checker) {
-                        self.handle_shared_queue_method(method, checker);
-                    }
+            }
+            Role::Owner { id } => {
+                if !self.handle_exclusive_method(id, method, checker) {
+                    self.handle_shared_queue_method(method, checker);
                 }
-                _ => self.handle_shared_queue_method(method, checker),
-            },
+            }
+            _ => self.handle_shared_queue_method(method, checker),
         }
     }
 

@@ -142,7 +142,7 @@ impl Work {
         });
     }
 
-    /// Adds a binding, or waits for one. The response is a failure if a node may still route without it.
+    /// Adds or awaits a binding. The response is a failure if a node may still route without it.
     pub fn transact_binding(&mut self, shard: ShardId, transaction: Transaction, token: Token) {
         self.items.push(Item::Transact {
             shard,

@@ -103,8 +103,7 @@ impl Shard {
                 Command::Dead(dead) => self.apply_dead(dead, meta, context),
                 Command::Stream(it) => self.apply_stream(it, locate(&reader, it), meta, context)?,
                 Command::RejectPublish { queue, message } => {
-                    let body = (locate(&reader, message), message.len());
-                    self.enqueue_as_dead(queue, body, (DeathReason::MaxLength, meta.time), context);
+                    self.reject(queue, (locate(&reader, message), message), meta, context);
                 }
                 Command::RejectNextPublish(it) => self.reject_next(it, meta, &reader, context)?,
                 Command::Backup(it) => {
@@ -129,11 +128,23 @@ impl Shard {
         let Command::Enqueue { message, .. } = command::decode(&mut reader)? else {
             return Err(reader.malformed("a refusal is not followed by its message"));
         };
-        let body = (location_of(meta, &reader, message), message.len());
+        let body = (location_of(meta, &reader, message), message);
         for queue in queues.iter() {
-            self.enqueue_as_dead(queue, body, (DeathReason::MaxLength, meta.time), context);
+            self.reject(queue, body, meta, context);
         }
         Ok(())
+    }
+
+    /// Dead-letters a message that its full queue has refused.
+    fn reject(
+        &mut self,
+        queue: QueueId,
+        (place, message): (BodyLocation, &[u8]),
+        meta: &ApplyMeta,
+        context: &mut Context<'_, Effect>,
+    ) {
+        let body = (place, message.len());
+        self.enqueue_as_dead(queue, body, (DeathReason::MaxLength, meta.time), context);
     }
 
     #[cold]

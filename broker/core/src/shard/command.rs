@@ -636,12 +636,7 @@ pub(crate) fn decode<'a>(reader: &mut Reader<'a>) -> Result<Command<'a>, Malform
             queue: QueueId(reader.u64()?),
             runs: CountedRuns::decode(reader)?,
         },
-        PURGE => Command::Purge(Purge {
-            queue: QueueId(reader.u64()?),
-            first: MessageId(reader.u64()?),
-            end: MessageId(reader.u64()?),
-            kept: Runs::decode(reader)?,
-        }),
+        PURGE => decode_purge(reader)?,
         RESERVE => Command::Reserve {
             queue: QueueId(reader.u64()?),
             reserved: MessageId(reader.u64()?),
@@ -682,6 +677,15 @@ pub(crate) fn decode<'a>(reader: &mut Reader<'a>) -> Result<Command<'a>, Malform
         STREAM => Command::Stream(StreamCommand::skip(reader)?),
         _ => return Err(reader.malformed("unknown command")),
     })
+}
+
+fn decode_purge<'a>(reader: &mut Reader<'a>) -> Result<Command<'a>, Malformed> {
+    Ok(Command::Purge(Purge {
+        queue: QueueId(reader.u64()?),
+        first: MessageId(reader.u64()?),
+        end: MessageId(reader.u64()?),
+        kept: Runs::decode(reader)?,
+    }))
 }
 
 fn decode_dead<'a>(tag: u8, reader: &mut Reader<'a>) -> Result<DeadCommand<'a>, Malformed> {

@@ -97,7 +97,7 @@ impl StompSession {
             let id = self.receipts.take(seq);
             if confirm == Confirm::Refused {
                 self.client.endpoint.count_not_stored(1);
-                // A full destination must not use up the delivery limit of messages that wait for it.
+                // A full destination must not use up the delivery limit of a worker's input.
                 self.requeue_all(cx);
                 let detail = "the message was not stored, because a queue is full or unavailable";
                 let error = Error::new("Message refused", detail).fatal();

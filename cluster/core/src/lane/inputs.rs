@@ -35,13 +35,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                     shard,
                     transaction,
                     wait,
-                } => {
-                    if transaction.is_empty() {
-                        self.await_applied_rows(shard, wait, now, outputs);
-                    } else if !self.transact(shard, &transaction, wait, now) {
-                        outputs.committed.extend(wait.ticket().map(|it| (it, None)));
-                    }
-                }
+                } => self.submit_transaction(shard, &transaction, wait, now, outputs),
                 Input::FetchRows { node, ticket } => {
                     self.fetch_rows(node, ticket, now.mono, outputs);
                 }
@@ -112,6 +106,21 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             self.propose_to_host(host, batch, ticket, now, outputs);
         } else if !self.propose(shard, batch, ticket, now) {
             outputs.outcomes.push((ticket, Outcome::Refused));
+        }
+    }
+
+    fn submit_transaction(
+        &mut self,
+        shard: ShardId,
+        transaction: &Transaction,
+        wait: WaitFor<T>,
+        now: Now,
+        outputs: &mut Outputs<M::Effect, T>,
+    ) {
+        if transaction.is_empty() {
+            self.await_applied_rows(shard, wait, now, outputs);
+        } else if !self.transact(shard, transaction, wait, now) {
+            outputs.committed.extend(wait.ticket().map(|it| (it, None)));
         }
     }
 

@@ -8,7 +8,7 @@ use super::{amqp10, groups, mqtt, services, stomp, stream_protocol};
 use crate::seed::Seed;
 
 pub(super) const AMQP_FLOWS: usize = 6;
-/// The features of each protocol, of groups and of services, and the number that a seed draws from them.
+/// The features of each protocol, of groups and of services, and how many a seed draws.
 pub(super) const FEATURE_GROUPS: [(&[(&str, Feature)], usize); 7] = [
     (FEATURES, AMQP_FLOWS),
     (mqtt::FEATURES, 1),

@@ -77,7 +77,10 @@ fn repeated_change_waits_until_the_first_one_has_propagated() {
         world.delay_propagation();
         world.send(second, 1, method);
         assert!(world.said(second).is_empty(), "{method:?}");
-        let writes_nothing = |(_, item): &(_, Item)| matches!(item, Item::Transact { transaction, .. } if transaction.writes.is_empty());
+        let writes_nothing = |(_, item): &(_, Item)| match item {
+            Item::Transact { transaction, .. } => transaction.writes.is_empty(),
+            _ => false,
+        };
         assert!(world.waiting.iter().all(writes_nothing), "{method:?}");
         world.release();
         assert_eq!(world.said(second), response);

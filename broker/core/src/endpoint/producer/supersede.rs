@@ -57,7 +57,7 @@ impl Endpoint {
 }
 
 impl Producer {
-    /// Lets later publishes replace the originals. This has an outcome like a publish with this number.
+    /// Lets later publishes replace the originals. Its outcome is that of a publish numbered `seq`.
     pub(crate) fn supersede(
         &mut self,
         originals: &Originals,
