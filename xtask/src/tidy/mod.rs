@@ -5,6 +5,7 @@
 
 mod breaks;
 mod cycles;
+mod guarantees;
 mod manifests;
 mod pages;
 mod rules;
@@ -101,11 +102,11 @@ pub(crate) fn run() -> Result<()> {
     }
     pages::check(&markdown, &files, &mut findings);
     check_sources(&mut sources, &mut findings);
-    breaks::check(
-        &sources,
-        BREAKS.iter().map(|(name, _)| *name),
-        &mut findings,
-    );
+    let broken = Vec::from_iter(BREAKS.iter().map(|(name, _)| *name));
+    breaks::check(&sources, broken.iter().copied(), &mut findings);
+    let page = markdown.get(guarantees::PAGE);
+    let page = page.with_context(|| format!("cannot read {}", guarantees::PAGE))?;
+    guarantees::check(page, &sources, &broken, &mut findings);
     findings.sort();
     findings.iter().for_each(|finding| println!("{finding}"));
     if !findings.is_empty() {
