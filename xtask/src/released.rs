@@ -22,7 +22,7 @@ pub(crate) struct Release {
 }
 
 /// Oldest first.
-pub(crate) const RELEASES: [Release; 4] = [
+pub(crate) const RELEASES: [Release; 5] = [
     Release {
         name: "ace249d",
         commit: "ace249d0ca448abcbe3365eb52df853f75054106",
@@ -42,6 +42,11 @@ pub(crate) const RELEASES: [Release; 4] = [
         name: "f0d1319d",
         commit: "f0d1319de15a2f4bfe0f0b246a77b7124cde4ee7",
         codegen_units: 20,
+    },
+    Release {
+        name: "eed8ec44",
+        commit: "eed8ec446416ed5512cbcbed09a5a5bdd6d6998c",
+        codegen_units: 21,
     },
 ];
 

@@ -15,7 +15,7 @@ use crate::folder::{Folder, disk_bytes};
 use crate::system;
 
 /// The variables that configure this suite. They are not passed on to nodes.
-pub(crate) const OWN_VARIABLES: [&str; 14] = [
+pub(crate) const OWN_VARIABLES: [&str; 15] = [
     "WARREN_FAULTS_KEEP",
     "WARREN_FAULTS_NET",
     "WARREN_FAULTS",
@@ -30,6 +30,7 @@ pub(crate) const OWN_VARIABLES: [&str; 14] = [
     "WARREN_BIN_A58E50CD",
     "WARREN_BIN_45FA73EE",
     "WARREN_BIN_F0D1319D",
+    "WARREN_BIN_EED8EC44",
 ];
 
 /// Enables MQTT and STOMP, on ports that the system chooses.

@@ -83,7 +83,7 @@ impl Client {
         Ok(client)
     }
 
-    pub(super) fn create(&mut self, stream: &str) -> Result<()> {
+    pub(crate) fn create(&mut self, stream: &str) -> Result<()> {
         self.call(&ClientFrame::Create {
             id: ID,
             stream,
@@ -160,7 +160,7 @@ impl Client {
         Ok(self.events.pop_front())
     }
 
-    pub(super) fn await_message(&mut self) -> Result<Vec<u8>> {
+    pub(crate) fn await_message(&mut self) -> Result<Vec<u8>> {
         match await_some(|| self.poll())? {
             Event::Message(_, message) => Ok(message),
             Event::Role { .. } => bail!("expected a message, but received a consumer update"),

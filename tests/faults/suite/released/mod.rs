@@ -5,6 +5,7 @@ mod v0_1;
 mod v0_2;
 mod v0_3;
 mod v0_4;
+mod v0_5;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -22,6 +23,7 @@ pub(crate) use v0_1::*;
 pub(crate) use v0_2::*;
 pub(crate) use v0_3::*;
 pub(crate) use v0_4::*;
+pub(crate) use v0_5::*;
 
 /// The longest wait for a node's background work, such as catching up.
 const WAIT_LIMIT: Duration = Duration::from_secs(60);

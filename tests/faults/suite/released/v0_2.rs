@@ -6,7 +6,7 @@ use lapin::BasicProperties;
 use lapin::message::Delivery;
 use lapin::options::{BasicAckOptions, BasicPublishOptions};
 use lapin::types::{AMQPValue, FieldTable};
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use warren_cluster_core::members::CLUSTER_VERSION;
 
@@ -26,7 +26,9 @@ const MAX_LENGTH: u64 = 10;
 /// TTLs and delays end in December 2035.
 pub(crate) fn data_of_a58e50cd_opens(context: &Context, runtime: &Runtime) -> Result<()> {
     let node = node_with_data_of(context, RELEASE)?;
-    check_data(runtime, &node)?.stop()
+    let running = check_data(runtime, &node)?;
+    check_queue_limit(&node)?;
+    running.stop()
 }
 
 /// Starts the node and checks the contents that all fixtures since this release have.
@@ -45,7 +47,6 @@ fn check_definitions(node: &Node) -> Result<()> {
     for (path, field, expected) in [
         ("vhosts/shop", "/default_queue_type", json!("quorum")),
         ("topic-permissions/shop/app", "/0/write", json!("^a")),
-        ("vhost-limits/shop", "/0/value", json!({"max-queues": 50})),
         (
             "global-parameters/owner",
             "/value",
@@ -55,6 +56,17 @@ fn check_definitions(node: &Node) -> Result<()> {
         let found = http::api(node, &format!("/api/{path}"))?;
         ensure!(found.pointer(field) == Some(&expected), "{path}: {found}");
     }
+    Ok(())
+}
+
+/// Checks the vhost's only limit in the fixtures that have no quotas.
+pub(super) fn check_queue_limit(node: &Node) -> Result<()> {
+    check_limits(node, "vhost-limits/shop", &json!({"max-queues": 50}))
+}
+
+pub(super) fn check_limits(node: &Node, path: &str, expected: &Value) -> Result<()> {
+    let found = http::api(node, &format!("/api/{path}"))?;
+    ensure!(found[0]["value"] == *expected, "{path}: {found}");
     Ok(())
 }
 

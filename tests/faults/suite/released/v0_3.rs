@@ -8,7 +8,7 @@ use lapin::options::BasicAckOptions;
 use serde_json::json;
 use tokio::runtime::Runtime;
 
-use super::v0_2::{check_data, take_all, upgrade_with_dead_letters};
+use super::v0_2::{check_data, check_queue_limit, take_all, upgrade_with_dead_letters};
 use super::{WAIT_LIMIT, binary_of, node_with_data_of};
 use crate::admin::{done, ends_with};
 use crate::broker::{Node, Running};
@@ -28,7 +28,9 @@ const BATCH: u64 = 10;
 /// offset, a shovel from `in` to `out`, and a message backup.
 pub(crate) fn data_of_45fa73ee_opens(context: &Context, runtime: &Runtime) -> Result<()> {
     let mut node = node_with_data_of(context, RELEASE)?;
-    check_data_and_backup(runtime, &mut node, BACKUP)?.stop()
+    let running = check_data_and_backup(runtime, &mut node, BACKUP)?;
+    check_queue_limit(&node)?;
+    running.stop()
 }
 
 /// Starts the node and checks the contents that all fixtures since this release have.

@@ -5,12 +5,12 @@ use tokio::runtime::Runtime;
 use warren_protocol::amqp10::{Sections, Value};
 use warren_protocol::mqtt::{Ack, Kind, Packet, Publish, QoS, Will};
 
-use super::v0_2::upgrade_with_dead_letters;
+use super::v0_2::{check_queue_limit, upgrade_with_dead_letters};
 use super::v0_3::{check_data_and_backup, check_stream_and_shovel, define_shovel};
 use super::{binary_of, node_with_data_of};
 use crate::Context;
 use crate::admin::done;
-use crate::broker::Node;
+use crate::broker::{Node, Running};
 use crate::folder::Folder;
 use crate::http::Api;
 use crate::links::Site;
@@ -30,23 +30,34 @@ const BATCH: u32 = 3;
 /// that never expires, retained messages and a mute.
 pub(crate) fn data_of_f0d1319d_opens(context: &Context, runtime: &Runtime) -> Result<()> {
     let mut node = node_with_data_of(context, RELEASE)?;
+    let running = check_data_of_protocols(runtime, &mut node, BACKUP)?;
+    check_queue_limit(&node)?;
+    running.stop()
+}
+
+/// Starts the node and checks the contents that all fixtures since this release have.
+pub(super) fn check_data_of_protocols(
+    runtime: &Runtime,
+    node: &mut Node,
+    backup: &str,
+) -> Result<Running> {
     node.enable_protocols();
     node.set(
         "WARREN_MQTT_MAX_SESSION_EXPIRY_INTERVAL_SECONDS",
         "infinity",
     );
-    let running = check_data_and_backup(runtime, &mut node, BACKUP)?;
-    check_amqp10_message(&node)?;
-    let mut client = resume(&node, "away")?;
+    let running = check_data_and_backup(runtime, node, backup)?;
+    check_amqp10_message(node)?;
+    let mut client = resume(node, "away")?;
     check_session_messages(&mut client)?;
     check_retained_messages(&mut client)?;
     client.disconnect()?;
-    let mutes = done(&node, &["problem", "mutes"])?;
+    let mutes = done(node, &["problem", "mutes"])?;
     ensure!(
         mutes.contains("no-consumers") && mutes.contains("ttl"),
         "the mute is lost: {mutes}"
     );
-    running.stop()
+    Ok(running)
 }
 
 /// The fixture's vhost has 16 session stores, and a new vhost has 64.
@@ -171,14 +182,25 @@ fn check_retained_messages(client: &mut Client) -> Result<()> {
     Ok(())
 }
 
-/// With every mix of versions, each node takes MQTT and AMQP 1.0 messages. Another node delivers
-/// them after the next node's upgrade. Streams and shovels are checked as for 0.3.0.
 pub(crate) fn rolling_upgrade_from_f0d1319d(context: &Context, runtime: &Runtime) -> Result<()> {
     let released = binary_of(RELEASE)?;
     let trio = Trio::start_with(context, "upgraded", |node| {
         node.set_program(&released);
         node.enable_protocols_in_any_binary();
     })?;
+    upgrade_with_sessions(context, runtime, trio, RELEASED_VERSION, |_, _| Ok(()))
+}
+
+/// With every mix of versions, each node takes MQTT and AMQP 1.0 messages. Another node delivers
+/// them after the next node's upgrade. Streams and shovels are checked as for 0.3.0. `check_more`
+/// runs for each mix, with the number of upgraded nodes.
+pub(super) fn upgrade_with_sessions(
+    context: &Context,
+    runtime: &Runtime,
+    trio: Trio,
+    released_version: u64,
+    check_more: impl Fn(&Trio, usize) -> Result<()>,
+) -> Result<()> {
     define_shovel(runtime, trio.node(0))?;
     // Each name is used for a queue, an MQTT session and the topic of that session.
     let names = ["first", "second", "third"];
@@ -199,9 +221,10 @@ pub(crate) fn rolling_upgrade_from_f0d1319d(context: &Context, runtime: &Runtime
                 consume_messages(node, name, upgraded + 1)?;
             }
         }
-        check_stream_and_shovel(runtime, trio, upgraded)
+        check_stream_and_shovel(runtime, trio, upgraded)?;
+        check_more(trio, upgraded)
     };
-    upgrade_with_dead_letters(context, runtime, trio, RELEASED_VERSION, check)
+    upgrade_with_dead_letters(context, runtime, trio, released_version, check)
 }
 
 fn publish_messages(node: &Node, name: &str, round: usize) -> Result<()> {
