@@ -560,6 +560,12 @@ impl Consensus {
     pub fn is_alone(&self) -> bool {
         self.group().is_none_or(Group::is_alone)
     }
+
+    /// Whether this replica is its shard's only member, and no membership change is pending.
+    pub(crate) fn stays_only_member(&self) -> bool {
+        self.group()
+            .is_some_and(|it| it.members().is_only(it.id()) && !it.changes_members())
+    }
 }
 
 impl Unlogged {

@@ -341,6 +341,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     /// Phase 5: hands the log's writes to the disk, and selects the large batches that the next
     /// step may propose.
     fn submit_writes(&mut self, now: Now, ops: &mut Vec<Op>) -> Result<(), Error> {
+        self.defer_syncs_if_alone();
         self.store.log.submit(now.mono, ops);
         self.handle_log_events(now)?;
         self.review_disks_if_changed(now.mono);

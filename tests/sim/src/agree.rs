@@ -14,6 +14,8 @@ pub(crate) struct States(BTreeMap<ShardId, State>);
 
 struct State {
     head: Head,
+    /// A power failure may have removed the newest entries.
+    may_roll_back: bool,
     rows: Vec<Change>,
     /// The encoded queues, without the log locations of their bodies.
     queues: Vec<u8>,
@@ -31,10 +33,18 @@ impl States {
                 head: lane.head(shard)?,
                 rows: lane.rows(shard).map(|rows| rows.all()).unwrap_or_default(),
                 queues,
+                may_roll_back: false,
             };
             Some((shard, state))
         };
         Self((0..=shards).map(ShardId).filter_map(state).collect())
+    }
+
+    /// Allows the queue shards, but not the definitions, to recover at a lower index.
+    pub(crate) fn may_roll_back(&mut self) {
+        for (shard, state) in &mut self.0 {
+            state.may_roll_back = !shard.is_rows();
+        }
     }
 
     /// Describes the first difference between the state before a restart and the `later`, recovered
@@ -57,7 +67,7 @@ fn difference(shard: ShardId, one: &State, two: &State, graceful: bool) -> Optio
     }
     let (before, now) = (one.head.applied, two.head.applied);
     if before != now {
-        let is_wrong = graceful || now < before;
+        let is_wrong = graceful || (now < before && !one.may_roll_back);
         return is_wrong.then(|| format!("shard {shard} was at {before:?}, now {now:?}"));
     }
     let parts = [

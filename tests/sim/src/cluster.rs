@@ -225,6 +225,8 @@ impl Cluster {
         if seed.is_multiple_of(backlog::ONE_SEED_IN) {
             run_options.lane.segment_bytes = backlog::SEGMENT_BYTES;
         }
+        // The setting must lose nothing in a cluster. The single-node runs cover a lone node.
+        run_options.lane.confirms_before_sync = seed % 3 == 2 && !shrink::is_chosen(seed);
         Self::with_options(seed, run_options, rng, trace)
     }
 

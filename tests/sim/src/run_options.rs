@@ -111,6 +111,11 @@ impl RunOptions {
         if rng.permille(200) {
             options.node.lane.pending_bytes_limit = 16 << 10;
         }
+        if rng.permille(250) {
+            options.node.lane.confirms_before_sync = true;
+            // Flipped bits would excuse the bodies of a segment that was deleted too early.
+            options.faults.rot = 0;
+        }
         options
     }
 }

@@ -22,9 +22,11 @@ use crate::report::{Report, RunStats};
 use crate::rng::Rng;
 use crate::run_options::RunOptions;
 use crate::trace::Trace;
+use crate::world::unsynced::Unsynced;
 
 pub(crate) mod faults;
 mod heal;
+mod unsynced;
 
 /// Where the wall clock begins, in milliseconds since 1970.
 const WALL_MILLIS: u64 = 1_700_000_000_000;
@@ -78,6 +80,7 @@ struct World {
     /// The number of unacknowledged deliveries at the last graceful shutdown, until it is compared
     /// after the restart.
     seen: Option<u64>,
+    unsynced: Unsynced,
     /// The run has failed and cannot continue.
     over: bool,
 }
@@ -140,6 +143,7 @@ impl World {
             policy: None,
             is_healing: false,
             seen: None,
+            unsynced: Unsynced::default(),
             over: false,
         }
     }
@@ -164,7 +168,9 @@ impl World {
     fn trace_messages(&mut self) {
         for (what, key) in self.checker.notes.drain(..) {
             self.trace.message(what, key);
+            self.unsynced.note(key);
         }
+        self.unsynced.observe(&self.disk);
     }
 
     fn is_over(&self) -> bool {
@@ -365,6 +371,7 @@ impl World {
                 completion.token.0,
                 u64::from(completion.result.is_ok()),
             );
+            self.unsynced.observe(&self.disk);
             self.push(Input::Disk(completion));
         }
     }

@@ -66,8 +66,9 @@ pub(super) const SECTION: Section = Section {
             .formerly(&["log.sync"])
             .default("data")
             .about(
-                "`data` confirms a publish after it is synced to disk. `os` confirms it after it \
-                 is written to the operating system's cache, which a power failure can lose.",
+                "`data` confirms a publish after it is synced to disk. With `os`, a node without \
+                 peers confirms it earlier, and [a power failure can lose \
+                 it](../operate/failures.md#confirms-without-a-sync).",
             )
             .sets(|c, v| put(syncs_data(v), &mut c.storage.log_sync)),
         key("warren.storage.segment_size")

@@ -136,7 +136,8 @@ fn check_machine(node: &Node, findings: &mut Findings) {
 fn check_settings(Node { name, facts, .. }: &Node, findings: &mut Findings) {
     for (applies, check, message) in [
         (!facts.is_production_build, checks::RELEASE_BUILD, "this is a development build"),
-        (!facts.syncs_log, checks::LOG_SYNC, "a power failure can lose confirmed messages"),
+        (!facts.syncs_log, checks::LOG_SYNC,
+            "a power failure can lose confirmed messages whenever the node has no peers"),
         (facts.allows_any_origin, checks::CORS, "any web site may call the HTTP API"),
         (facts.is_root, checks::ROOT, "the node runs as root"),
         (facts.can_gain_privileges, checks::PRIVILEGE_ESCALATION,

@@ -2,6 +2,7 @@
 
 use super::{DEFINITIONS, Error, Lane, queue_at, rows_at};
 
+use crate::broken;
 use crate::ids::{Now, ShardId};
 use crate::inbox::Outputs;
 use crate::log::disk::FileName;
@@ -43,6 +44,20 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             }
         }
         Ok(())
+    }
+
+    /// Applies `confirms_before_sync` once no shard has another member. A replica that forgot
+    /// acknowledged entries would contradict the other replicas (rule 4), whereas a lone node only
+    /// returns to an earlier state. Appending a membership change ends the deferral.
+    pub(super) fn defer_syncs_if_alone(&mut self) {
+        if !self.options.confirms_before_sync || self.store.log.defers_syncs() {
+            return;
+        }
+        let mut logged = self.queues.iter().filter(|it| !it.shard().is_unlogged());
+        let is_alone = self.rows[DEFINITIONS].consensus().stays_only_member()
+            && logged.all(|it| it.consensus().stays_only_member());
+        let defers = is_alone || broken!("replica_defers_syncs");
+        self.store.log.defer_syncs(defers);
     }
 
     fn ready_persisted(&mut self, shard: ShardId, number: u64) {

@@ -22,7 +22,7 @@ pub struct Options {
     pub segment_bytes: u32,
     pub recent_bytes: u64,
     pub read_cache_bytes: u64,
-    /// Confirms a write without waiting for its sync.
+    /// Confirms a publish without waiting for its sync, while the node is alone in its cluster.
     pub confirms_before_sync: bool,
     /// The maximum bytes of batches that wait for an outcome in one shard, or for the disk in all
     /// shards together. Further batches are refused. Flow control normally keeps both far lower.

@@ -520,7 +520,6 @@ fn log_options(options: &Options) -> log::Options {
         recent_bytes: options.recent_bytes,
         read_cache_bytes: options.read_cache_bytes,
         checkpoint_bytes: options.checkpoint_bytes_min,
-        confirms_before_sync: options.confirms_before_sync,
         ..log::Options::new(options.log)
     }
 }

@@ -7,7 +7,7 @@ use super::append_groups::AppendGroups;
 use super::chunk_window::ChunkWindow;
 use super::run::ApplyBudget;
 use super::{LaneMetrics, Limits};
-use crate::consensus::{DurableState, Entry};
+use crate::consensus::{DurableState, Entry, EntryKind};
 use crate::ids::{BodyLocation, Instant, NodeId, Now, ShardId};
 use crate::latencies::Latencies;
 use crate::log::{HardState, Log, Position};
@@ -135,6 +135,10 @@ impl SharedResources {
         if shard.is_unlogged() {
             return self.log.append_memory(entry.data.clone());
         }
+        if entry.kind != EntryKind::Normal {
+            // Another node may join the shard, and would rely on this log (rule 4).
+            self.log.defer_syncs(false);
+        }
         let kind = entry.kind as u8;
         self.log
             .append_entry(shard, entry.term, entry.index, kind, &entry.data)
@@ -189,7 +193,7 @@ impl SharedResources {
 
     /// Whether all appends are synced and reported to Raft.
     pub(super) fn is_synced(&self) -> bool {
-        self.awaited.is_empty() && self.log.pending_bytes() == 0
+        self.awaited.is_empty() && self.log.pending_bytes() == 0 && !self.log.has_unsynced_writes()
     }
 
     pub(super) fn metrics(&self, channel_bytes: u64) -> LaneMetrics {

@@ -3,6 +3,7 @@
 mod broadcasts;
 mod cluster;
 mod crash;
+mod deferred_syncs;
 mod definitions_lease;
 mod double;
 mod forced_recovery;

@@ -213,7 +213,7 @@ impl Log {
     #[must_use]
     pub fn wants_copying(&self) -> bool {
         let for_disk = match &self.copies.victim {
-            Some(victim) => victim.can_progress(self.compacted.durable(), self.takes_copies()),
+            Some(victim) => victim.can_progress(self.compacted.synced(), self.takes_copies()),
             None => self.copies.needs_check,
         };
         for_disk || self.store.memory.wants_packing()
@@ -437,7 +437,7 @@ impl Log {
 
     /// Reports the next copies that are on disk, so that their machines can refer to them.
     fn report_copies(&mut self) {
-        let durable = self.compacted.durable();
+        let durable = self.compacted.synced();
         let Some(victim) = &mut self.copies.victim else {
             return;
         };

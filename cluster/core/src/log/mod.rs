@@ -5,9 +5,10 @@
 //! ([`Log::submit`]) and events ([`Log::pop_event`]).
 //!
 //! Invariants:
-//! - Data reported by [`Event::Persisted`] is on disk.
-//! - A segment is deleted only when durable checkpoints cover all its records and no machine
-//!   references a body in it.
+//! - Data reported by [`Event::Persisted`] is on disk. If syncs are deferred, a power failure can
+//!   remove the newest such data, and always leaves a prefix of the log.
+//! - A segment is deleted only when durable checkpoints cover all its records, and the entries that
+//!   have released its bodies are synced.
 //! - Every referenced body is in memory, in its segment, or in a compacted record that names its
 //!   owner.
 //! - A body read from disk is returned only if its checksum matches. Otherwise it is a
@@ -92,8 +93,6 @@ pub struct Options {
     /// A shard with a small checkpoint gets the next one after this many bytes of log. Larger
     /// checkpoints are further apart.
     pub checkpoint_bytes: u64,
-    /// Entries count as persisted when they are written, not when they are synced.
-    pub confirms_before_sync: bool,
 }
 
 impl Options {
@@ -107,7 +106,6 @@ impl Options {
             recent_bytes: 64 << 20,
             read_cache_bytes: 32 << 20,
             checkpoint_bytes: 64 << 20,
-            confirms_before_sync: false,
         }
     }
 }
@@ -277,8 +275,6 @@ impl Log {
                 compacted,
                 log: options.log,
                 segment_bytes: options.segment_bytes,
-                // Copies are always synced, because they replace bodies that were already durable.
-                unsynced: options.confirms_before_sync && !compacted,
                 number,
             })
         };
@@ -347,6 +343,9 @@ impl Log {
             index: index.0,
         };
         let place = self.append(shard, &head, payload);
+        if shard.is_rows() {
+            self.main.require_sync();
+        }
         let number = place.segment.number();
         let segments = &mut self.store.segments;
         segments.note_entry(number, shard, index, term);
@@ -361,6 +360,7 @@ impl Log {
     pub fn append_hard_state(&mut self, shard: ShardId, state: HardState) {
         let (head, vote) = state.parts(shard);
         let place = self.append(shard, &head, &Bytes::copy_from_slice(&vote));
+        self.main.require_sync();
         let position = Position::new(place.segment.number(), place.offset - HEAD_BYTES);
         self.store.segments.note_state(position, shard);
     }
@@ -409,10 +409,30 @@ impl Log {
         self.main.tail()
     }
 
-    /// The position up to which the log is durable.
+    /// The position of the last [`Event::Persisted`].
     #[must_use]
     pub fn persisted(&self) -> Position {
-        self.main.durable()
+        self.main.written()
+    }
+
+    /// Sets whether the entries of queue shards count as persisted once they are written. A sync
+    /// then follows within about a second. Definitions, hard states, copies and checkpoints are
+    /// always synced.
+    ///
+    /// Defer syncs only while no other node relies on this log (rule 4).
+    pub fn defer_syncs(&mut self, defers: bool) {
+        self.main.defer_syncs(defers);
+    }
+
+    #[must_use]
+    pub fn defers_syncs(&self) -> bool {
+        self.main.defers_syncs()
+    }
+
+    /// Whether a power failure could remove entries that were reported as persisted.
+    #[must_use]
+    pub fn has_unsynced_writes(&self) -> bool {
+        self.main.has_unsynced_writes()
     }
 
     /// Whether writes will soon have to wait for the next segment file.
@@ -430,6 +450,10 @@ impl Log {
     /// The time at which [`Log::submit`] must be called even without new records.
     #[must_use]
     pub fn deadline(&self) -> Option<Instant> {
+        if self.has_unsynced_writes() {
+            // The other deadlines are for deleting files, which waits for the sync.
+            return self.main.mark_due();
+        }
         let all = [
             self.main.mark_due(),
             self.recycled.deadline(),

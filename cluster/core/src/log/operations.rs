@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
+use crate::broken;
 use crate::ids::{BodyLocation, Instant, SegmentId, ShardId};
 use crate::log::bodies::BodyStore;
 use crate::log::checkpoints::Progress;
@@ -53,7 +54,10 @@ impl Log {
         if let Some(op) = self.compacted.submit(now, token, || true) {
             self.issue(Job::Compacted, op, ops);
         }
-        self.drop_dead(now, ops);
+        // If a power failure undid a settle, its message would need its body again (rule 5).
+        if !self.has_unsynced_writes() || broken!("deletion_before_sync") {
+            self.drop_dead(now, ops);
+        }
         self.check_for_checkpoint();
         self.submit_checkpoint(ops);
         self.submit_checkpoint_reads(ops);
@@ -329,11 +333,8 @@ impl Log {
         match job {
             Job::Log => {
                 self.syncs += 1;
-                let before = self.main.durable();
                 self.main.complete();
-                if self.main.durable() > before {
-                    self.events.push_back(Event::Persisted(self.main.durable()));
-                }
+                self.events.push_back(Event::Persisted(self.persisted()));
                 while let Some((number, end)) = self.main.take_sealed() {
                     self.store.segments.seal(number, end);
                 }

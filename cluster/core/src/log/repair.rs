@@ -60,7 +60,7 @@ impl Log {
 
     /// Reports the repaired bodies that are now on disk.
     pub(super) fn repairs_written(&mut self) {
-        let durable = self.compacted.durable();
+        let durable = self.compacted.synced();
         while let Some(repaired) = self.repaired.pop_front_if(|it| it.end <= durable) {
             let CorruptBody {
                 shard,

@@ -1,10 +1,11 @@
 //! Appends to one series of segments: either the main log or the compacted bodies.
 //!
 //! Invariants:
-//! - A batch is one write and sync within one segment. At most one is in flight, so a valid record
-//!   proves that all earlier batches are on disk.
+//! - A batch is one write within one segment, and at most one is in flight. It ends with a sync,
+//!   unless syncs are deferred.
 //! - A batch starts with a mark of the position that was synced when the batch was issued.
-//! - A finished segment ends with a seal, for which space is always reserved.
+//! - A finished segment ends with a seal, for which space is always reserved. The seal is always
+//!   synced, because a later sync covers only the next segment's file.
 //! - A batch is issued only after its file exists. Files of the main log are preallocated, so no
 //!   write extends them.
 
@@ -25,8 +26,8 @@ const COPIED_BYTES_MAX: usize = 2048;
 const RESERVED_BYTES: u32 = 2 * HEAD_BYTES;
 /// After this time without an append, a separate mark records that everything is synced.
 const IDLE_MARK_MILLIS: u64 = 100;
-/// The interval between syncs if confirms do not wait for them.
-const OS_SYNC_MICROS: u64 = 1_000_000;
+/// The interval between deferred syncs.
+const DEFERRED_SYNC_MICROS: u64 = 1_000_000;
 /// The first segment after a start is small, because startup waits for its file.
 const FIRST_SEGMENT_BYTES: u32 = 8 << 20;
 
@@ -34,8 +35,8 @@ pub(super) struct Series {
     compacted: bool,
     log: u64,
     segment_bytes: u32,
-    /// Writes count as durable before they are synced (`warren.storage.sync = "os"`).
-    unsynced: bool,
+    /// See [`super::Log::defer_syncs`].
+    defers_syncs: bool,
     tail: Position,
     /// The size of the current segment.
     capacity: u32,
@@ -49,7 +50,7 @@ pub(super) struct Series {
     written: Position,
     synced: Position,
     synced_at: Instant,
-    /// When the last records were written, if no mark after them has recorded their sync yet.
+    /// When the last batch was written, if no mark has recorded the sync of all records yet.
     unmarked_since: Option<Instant>,
     /// Files exist for all segments up to this number.
     prepared: u32,
@@ -69,6 +70,8 @@ struct Batch {
     end: Position,
     /// The first record is the mark, which gets its position when the batch is issued.
     records: Vec<(Head, Bytes)>,
+    /// The batch is synced even if syncs are deferred.
+    needs_sync: bool,
 }
 
 struct InFlight {
@@ -76,8 +79,8 @@ struct InFlight {
     since: Instant,
     bytes: u64,
     sync: bool,
-    /// The write has records other than its mark.
-    has_records: bool,
+    /// The write's mark covers all records of the series.
+    marks_all: bool,
 }
 
 /// The settings of a series.
@@ -85,7 +88,6 @@ pub(super) struct Setup {
     pub(super) compacted: bool,
     pub(super) log: u64,
     pub(super) segment_bytes: u32,
-    pub(super) unsynced: bool,
     /// The first segment to write. Its file does not exist yet.
     pub(super) number: u32,
 }
@@ -98,7 +100,7 @@ impl Series {
             compacted: setup.compacted,
             log: setup.log,
             segment_bytes: setup.segment_bytes,
-            unsynced: setup.unsynced,
+            defers_syncs: false,
             tail,
             capacity: first_bytes,
             first: (setup.number, first_bytes),
@@ -123,13 +125,24 @@ impl Series {
         self.tail
     }
 
-    /// The position up to which records may be reported as durable.
-    pub(super) fn durable(&self) -> Position {
-        if self.unsynced {
-            self.written
-        } else {
-            self.synced
+    pub(super) fn defers_syncs(&self) -> bool {
+        self.defers_syncs
+    }
+
+    pub(super) fn defer_syncs(&mut self, defers: bool) {
+        self.defers_syncs = defers;
+    }
+
+    /// Makes the write of the last appended record end with a sync.
+    pub(super) fn require_sync(&mut self) {
+        if let Some(batch) = self.batches.back_mut() {
+            batch.needs_sync = true;
         }
+    }
+
+    /// Whether a power failure could undo a completed write.
+    pub(super) fn has_unsynced_writes(&self) -> bool {
+        self.synced < self.written
     }
 
     /// The position up to which the series is synced.
@@ -243,6 +256,9 @@ impl Series {
         self.is_leaving = false;
         self.open_batch();
         self.push(Head::seal(), Bytes::new());
+        if !broken!("seal_not_synced") {
+            self.require_sync();
+        }
         self.ends.push_back(self.tail);
         self.tail = Position::new(self.tail.number() + 1, SEGMENT_HEAD_BYTES);
         self.capacity = self.size_of(self.tail.number());
@@ -261,6 +277,7 @@ impl Series {
             start: self.tail,
             end: self.tail,
             records: Vec::new(),
+            needs_sync: false,
         });
         self.push(Head::mark(self.synced), Bytes::new());
     }
@@ -407,14 +424,14 @@ impl Series {
             self.open_batch();
         }
         let mut batch = self.batches.pop_front()?;
-        let has_records = batch.records.len() > 1;
-        let sync = self.syncs_now(now, !has_records);
+        let is_idle = batch.records.len() == 1;
+        let sync = self.syncs_now(now, is_idle || batch.needs_sync);
         self.in_flight = Some(InFlight {
             end: batch.end,
             since: now,
             bytes: batch.bytes(),
             sync,
-            has_records,
+            marks_all: is_idle && !self.has_unsynced_writes(),
         });
         batch.records[0].0 = Head::mark(self.synced);
         let (start, records) = (self.at(batch.start), batch.records);
@@ -424,16 +441,16 @@ impl Series {
             contents: Contents::Records { start, records },
             sync,
             // Without syncs, the page cache is what keeps confirms from waiting for the disk.
-            uncached: !self.unsynced && !will_be_read(),
+            uncached: !self.defers_syncs && !will_be_read(),
             token,
         })
     }
 
-    fn syncs_now(&self, now: Instant, idle: bool) -> bool {
+    fn syncs_now(&self, now: Instant, is_required: bool) -> bool {
         if broken!("no_fsync") {
             return false;
         }
-        !self.unsynced || idle || now.micros_since(self.synced_at) > OS_SYNC_MICROS
+        !self.defers_syncs || is_required || now.micros_since(self.synced_at) > DEFERRED_SYNC_MICROS
     }
 
     /// Starts at a segment of at least this number. Call it only before the first append.
@@ -472,10 +489,10 @@ impl Series {
         idle.then(|| since.plus_millis(IDLE_MARK_MILLIS))
     }
 
-    /// Completes the write in flight. Returns true if it had records other than a mark.
-    pub(super) fn complete(&mut self) -> bool {
+    /// Completes the write in flight.
+    pub(super) fn complete(&mut self) {
         let Some(write) = self.in_flight.take() else {
-            return false;
+            return;
         };
         debug_assert!(write.bytes > 0);
         self.pending_bytes -= write.bytes;
@@ -484,8 +501,7 @@ impl Series {
             self.synced = write.end;
             self.synced_at = write.since;
         }
-        self.unmarked_since = write.has_records.then_some(write.since);
-        write.has_records
+        self.unmarked_since = (!write.marks_all).then_some(write.since);
     }
 }
 

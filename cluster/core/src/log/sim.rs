@@ -322,6 +322,15 @@ impl SimDisk {
         std::mem::take(&mut self.failed_sync)
     }
 
+    /// Whether a power failure could undo a write to the main log.
+    #[must_use]
+    pub fn has_unsynced_log(&self) -> bool {
+        self.files.iter().any(|(name, file)| {
+            matches!(name, FileName::Segment(id) if !id.is_compacted())
+                && !(file.unsynced.is_empty() && file.lost.is_empty())
+        })
+    }
+
     /// Sets the capacity of the disk.
     pub fn set_bytes_limit(&mut self, bytes_limit: u64) {
         self.bytes_limit = bytes_limit;

@@ -128,7 +128,7 @@ impl Log {
     /// The position up to which adopted bodies are on disk.
     #[must_use]
     pub fn adopted_durable(&self) -> Position {
-        self.compacted.durable()
+        self.compacted.synced()
     }
 
     /// The bytes of adopted bodies that are not on disk yet.

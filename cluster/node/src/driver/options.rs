@@ -23,8 +23,8 @@ pub struct Options {
     pub read_cache_bytes: u64,
     /// Bytes of batches that may wait for their outcome in one shard; more are refused.
     pub pending_bytes_limit: usize,
-    /// `warren.storage.sync = "os"`: confirm without waiting for the disk. The messages of the last
-    /// seconds are lost if the machine fails, but not if only the process does.
+    /// `warren.storage.sync = "os"`: a lone node confirms without waiting for the disk. The last
+    /// second's messages are lost if the machine fails, but not if only the process does.
     pub confirms_before_sync: bool,
     /// `warren.cluster.transfer_rate`: the bytes per second at which this node fetches replicas.
     pub transfer_bytes_per_second: u64,

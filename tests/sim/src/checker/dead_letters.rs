@@ -20,7 +20,7 @@ impl MessageKey {
     }
 
     /// The key of this dead letter in its source queue.
-    fn source(self) -> Self {
+    pub(super) fn source(self) -> Self {
         Self {
             queue: self.queue % DEAD_LETTERS,
             ..self

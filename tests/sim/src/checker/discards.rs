@@ -1,6 +1,6 @@
 //! Every accepted message is queued, delivered, or counted as discarded for a reason that applies.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use warren_broker_core::discards::Discard;
 use warren_broker_core::shard::Shard;
@@ -26,6 +26,22 @@ impl Checker {
         if let Some(state) = self.messages.get_mut(&key) {
             state.accepted = true;
             self.confirmed += 1;
+        }
+    }
+
+    /// Records that a power failure may have undone everything that clients have seen of these
+    /// messages, except for a refusal.
+    pub fn may_roll_back(&mut self, keys: &BTreeSet<MessageKey>) {
+        for key in keys {
+            let letter = self.messages.remove(&key.as_dead_letter());
+            if let Some(state) = self.messages.get_mut(&key.source()) {
+                state.acknowledged |= letter.is_some_and(|it| it.acknowledged);
+                (state.confirmed, state.accepted) = (false, false);
+                (state.deliveries, state.stored_before) = (0, None);
+            }
+        }
+        for (_, confirmed) in self.remembered.values_mut() {
+            *confirmed = 0;
         }
     }
 

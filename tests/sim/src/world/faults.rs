@@ -35,7 +35,7 @@ impl World {
             dice = dice.wrapping_sub(rate);
             hit
         };
-        if is_chosen(faults.crash) {
+        if is_chosen(faults.crash) || (self.deletes_before_sync() && self.rng.permille(200)) {
             self.crash();
         } else if is_chosen(faults.kill) {
             self.kill();
@@ -233,6 +233,7 @@ impl World {
             self.trace.note("power goes", 0, 0);
             self.stats.crashes += 1;
             self.die();
+            self.excuse_unsynced_writes();
             self.disk.crash();
         }
     }

@@ -118,6 +118,8 @@ fn options(node: NodeId, incarnation: u64, initial_voters: &[NodeId], seed: u64)
         resend_after_millis: 1000,
         initial_voters: initial_voters.to_vec(),
         seed: seed ^ node.0,
+        // The setting must have no effect on a node that has peers.
+        confirms_before_sync: seed % 2 == 1 && initial_voters.len() > 1,
         ..Options::new(node, Incarnation(incarnation), SHARDS)
     }
 }

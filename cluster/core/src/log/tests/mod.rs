@@ -1,6 +1,7 @@
 //! Tests the log on a simulated disk with injected faults.
 
 mod corruption;
+mod deferred_syncs;
 mod disk_use;
 mod erasure;
 mod formats;
@@ -107,8 +108,16 @@ fn large_entries_get_segments_of_their_own() {
 ///
 /// With `dies`, the process is sometimes killed, so unsynced writes stay until the next power
 /// failure. With `fails`, it sometimes ends after a failed sync, whose data no later sync writes.
+/// Each seed runs with immediate and with deferred syncs.
 fn crashes(seed: u64, dies: bool, fails: bool) {
+    for defers_syncs in [false, true] {
+        crashes_with(seed, (dies, fails), defers_syncs);
+    }
+}
+
+fn crashes_with(seed: u64, (dies, fails): (bool, bool), defers_syncs: bool) {
     let mut model = Model::new(seed, 3, small());
+    model.defers_syncs = defers_syncs;
     let mut next_id = 1;
     for _ in 0..4 {
         let steps = 20 + model.below(200);
@@ -123,10 +132,10 @@ fn crashes(seed: u64, dies: bool, fails: bool) {
         } else if dies && model.below(2) == 0 {
             model.disk.kill();
         } else {
-            model.disk.crash();
+            model.cut_power();
         }
         if let Err(error) = model.recover() {
-            panic!("seed {seed}: {error}");
+            panic!("seed {seed}, deferred syncs {defers_syncs}: {error}");
         }
         model.check_bodies();
     }

@@ -61,6 +61,8 @@ pub(super) struct Shard {
     pub(super) entries: Vec<Bytes>,
     places: Vec<(BodyLocation, Position)>,
     pub(super) persisted: u64,
+    /// The value of `persisted` when the disk last had no unsynced writes.
+    synced: u64,
 }
 
 impl Shard {
@@ -72,6 +74,7 @@ impl Shard {
             entries: Vec::new(),
             places: Vec::new(),
             persisted: 0,
+            synced: 0,
         }
     }
 
@@ -160,6 +163,8 @@ pub(super) struct Model {
     pub(super) has_peer: bool,
     /// The bodies that were requested from other nodes.
     pub(super) damaged: Vec<CorruptBody>,
+    /// See [`Log::defer_syncs`]. It applies from the next step on.
+    pub(super) defers_syncs: bool,
 }
 
 impl Model {
@@ -175,6 +180,7 @@ impl Model {
             checkpoints: 0,
             has_peer: false,
             damaged: Vec::new(),
+            defers_syncs: false,
         };
         model.recover().expect("an empty directory opens");
         model
@@ -211,6 +217,7 @@ impl Model {
         self.serve_repairs();
         self.checkpoint();
         let mut ops: Vec<Op> = Vec::new();
+        self.log.defer_syncs(self.defers_syncs);
         self.log.submit(self.now, &mut ops);
         // Like the lane, handle the log's events after submitting.
         self.drain();
@@ -226,7 +233,20 @@ impl Model {
         };
         self.log.complete(completion).expect("the disk works");
         self.drain();
+        if !self.disk.has_unsynced_log() {
+            for shard in &mut self.shards {
+                shard.synced = shard.persisted;
+            }
+        }
         true
+    }
+
+    /// Cuts the power. Only a log that defers its syncs may lose persisted entries.
+    pub(super) fn cut_power(&mut self) {
+        for shard in self.shards.iter_mut().filter(|_| self.defers_syncs) {
+            shard.persisted = shard.synced;
+        }
+        self.disk.crash();
     }
 
     /// Ends the process with a failed sync.
@@ -397,7 +417,7 @@ impl Model {
             new.entries.truncate(new.applied as usize);
             // The locations of the old entries are no longer needed, because all are applied.
             new.places = vec![(BodyLocation::default(), Position::default()); new.entries.len()];
-            new.persisted = new.applied;
+            (new.persisted, new.synced) = (new.applied, new.applied);
             *old = new;
         }
     }
