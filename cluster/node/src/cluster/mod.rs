@@ -366,7 +366,8 @@ pub(crate) fn own_row(options: &Options, joined: Time) -> Node {
     }
 }
 
-/// The announced and recorded addresses of the other nodes. Without rows, `cached` is used.
+/// The announced and recorded addresses of the other nodes. `cached` adds to rows that are older
+/// than this node's admission, which lack the members that have joined since.
 pub(crate) fn addresses(
     directory: &Directory,
     announced: &Announced,
@@ -374,11 +375,11 @@ pub(crate) fn addresses(
     me: NodeId,
 ) -> Addresses {
     let mut known = member_addresses(directory, announced);
-    if known.is_empty() {
-        let cached = cached.iter();
-        known = cached
-            .map(|(id, at)| (*id, with_announced(at, announced.get(id))))
-            .collect();
+    if !directory.nodes.contains_key(&me) {
+        let newer = cached
+            .iter()
+            .filter(|it| !directory.nodes.contains_key(&it.0));
+        known.extend(newer.map(|(id, at)| (*id, with_announced(at, announced.get(id)))));
     }
     known.remove(&me);
     let complete = |(id, known)| (id, announced.with_observed(id, known));

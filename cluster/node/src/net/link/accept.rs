@@ -15,10 +15,13 @@ use super::peer::Peer;
 use super::{Links, Shared, TrafficClass};
 use crate::tls::mismatch::ClusterMismatch;
 use crate::tls::{Caller, ClusterId};
+use crate::util::sync::lock;
 
 /// A reader of bulk data yields after this many bytes. Otherwise the acknowledgements and
 /// deliveries of all connections would wait for it.
 const YIELD_BYTES: usize = 128 << 10;
+/// The maximum number of nodes whose refusal waits to be reported. Others are reported immediately.
+const NEWCOMERS_MAX: usize = 256;
 
 /// Why a connection to the cluster port is refused.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -103,7 +106,12 @@ impl Links {
             Ok(Err(refusal)) => refusal,
             Err(_) => Refusal::Timeout,
         };
-        self.refuse(from, &refusal);
+        match refusal {
+            Refusal::NotAPeer(node) if shared.may_be_newcomer(node, caller) => {
+                shared.refuse_newcomer(from, node);
+            }
+            _ => shared.refuse(from, &refusal),
+        }
         let lingering_close = async {
             // The refused caller may already have disconnected.
             let _ = stream.write_all(&frame::refused(&refusal)).await;
@@ -122,6 +130,37 @@ impl Shared {
     fn refuse(&self, from: SocketAddr, why: &Refusal) {
         why.log(from);
         self.events.refused(from, why);
+    }
+
+    /// Whether a caller that is not a peer may have joined too recently for this node to know it.
+    fn may_be_newcomer(&self, node: NodeId, caller: Caller) -> bool {
+        let trust = self.credentials.trust();
+        let is_forged = matches!(caller, Caller::Node(identity) if trust.is_forged(&identity));
+        !is_forged && !trust.is_removed(node)
+    }
+
+    /// Reports the refusal unless one of the node's next attempts succeeds. Nodes learn of an
+    /// admission at different times, so every new cluster has such refusals.
+    fn refuse_newcomer(self: &Arc<Self>, from: SocketAddr, node: NodeId) {
+        let why = Refusal::NotAPeer(node);
+        let mut newcomers = lock(&self.newcomers);
+        if newcomers.len() >= NEWCOMERS_MAX {
+            return self.refuse(from, &why);
+        }
+        if !newcomers.insert(node) {
+            return;
+        }
+        let (shared, mut sources) = (Arc::clone(self), self.sources.subscribe());
+        self.runtime.spawn(async move {
+            let linked = sources.wait_for(|it| it.contains_key(&node));
+            if timeout(shared.options.newcomer_grace, linked)
+                .await
+                .is_err()
+            {
+                shared.refuse(from, &why);
+            }
+            lock(&shared.newcomers).remove(&node);
+        });
     }
 }
 

@@ -27,7 +27,7 @@ mod search;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
@@ -78,6 +78,8 @@ pub struct LinkOptions {
     pub silence_limit: Duration,
     /// How long a stop waits for messages to be written.
     pub stop_timeout: Duration,
+    /// How long a refused node without a row has to establish its link, before it is reported.
+    pub newcomer_grace: Duration,
 }
 
 impl LinkOptions {
@@ -94,6 +96,7 @@ impl LinkOptions {
             handshake_timeout: Duration::from_secs(5),
             silence_limit: Duration::from_secs(3),
             stop_timeout: Duration::from_secs(1),
+            newcomer_grace: Duration::from_secs(10),
         }
     }
 
@@ -184,6 +187,8 @@ struct Shared {
     changes: Mutex<Changes>,
     /// The IP address from which each peer last connected.
     sources: watch::Sender<BTreeMap<NodeId, IpAddr>>,
+    /// The refused nodes that are within [`LinkOptions::newcomer_grace`].
+    newcomers: Mutex<BTreeSet<NodeId>>,
 }
 
 /// The state that is locked while the set of peers changes.
@@ -215,6 +220,7 @@ impl Links {
                 peers: ArcSwap::default(),
                 changes: Mutex::default(),
                 sources: watch::Sender::default(),
+                newcomers: Mutex::default(),
             }),
         }
     }

@@ -92,6 +92,7 @@ struct Node {
 fn options(incarnation: u64) -> LinkOptions {
     LinkOptions {
         handshake_timeout: Duration::from_secs(10),
+        newcomer_grace: Duration::ZERO,
         ..LinkOptions::new(incarnation, 1)
     }
 }

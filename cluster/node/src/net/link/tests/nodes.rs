@@ -176,6 +176,24 @@ async fn source_address_is_kept_for_as_long_as_the_node_is_a_peer() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_that_connects_before_it_is_known_is_not_reported() {
+    let cluster = Cluster::new(1);
+    let patient = LinkOptions {
+        newcomer_grace: Duration::from_secs(3600),
+        ..options(1)
+    };
+    let any = "127.0.0.1:0".parse().expect("an address");
+    let mut one = Node::start_at(any, &keys(&cluster, 1), patient).await;
+    let mut two = Node::start(&cluster, 2).await;
+    two.links.set_peers(vec![one.as_peer()]);
+    two.fault(1, "node 2 is not a peer of this node").await;
+    one.links.set_peers(vec![two.as_peer()]);
+    two.connected(1).await;
+    one.connected(2).await;
+    assert!(one.kept.is_empty(), "{:?}", one.kept);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removed_peer_is_disconnected() {
     let cluster = Cluster::new(1);
     let [mut one, mut two] = pair(&cluster).await;
