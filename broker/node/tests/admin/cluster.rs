@@ -337,3 +337,34 @@ async fn restart_ends_a_drain_only_if_no_permanent_one_has_come_before_or_after_
     second.stop().await;
     first.stop().await;
 }
+
+/// The futures are polled in turn, so the steps of both operations alternate in the log.
+#[tokio::test(flavor = "multi_thread")]
+async fn permanent_drain_outlasts_a_concurrent_stop_hook_and_a_concurrent_restart() {
+    let first = Node::start(|_| {}).await;
+    let second = events::joined(&first).await;
+    let (broker, id, who) = (&second.broker, second.cluster.node(), &"test");
+    let hook = async || maintenance::drain(broker, who).await.is_ok();
+    let permanent = async || operate::drain_node(broker, who, id).await.is_ok();
+    for round in 0..20 {
+        if round % 2 == 0 {
+            eventually("both drains are accepted", async || {
+                tokio::join!(permanent(), hook()) == (true, true)
+            })
+            .await;
+        } else {
+            eventually("the hook is accepted", hook).await;
+            eventually("the drain is accepted", async || {
+                tokio::join!(permanent(), maintenance::end_after_restart(broker)).0
+            })
+            .await;
+        }
+        maintenance::end_after_restart(broker).await;
+        let state = second.cluster.directory().nodes[&id].value.state;
+        assert_eq!(state, NodeState::Draining, "round {round}");
+        let resumed = operate::resume_node(broker, who, id).await;
+        resumed.expect("resumes");
+    }
+    second.stop().await;
+    first.stop().await;
+}

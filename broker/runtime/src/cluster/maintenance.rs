@@ -2,21 +2,20 @@
 //!
 //! It is an ordinary drain, and a marker row that makes the next start resume the node.
 //!
-//! Invariants:
-//! - The marker is written before the drain, so a crash cannot leave the node drained.
-//! - A permanent drain deletes the marker first, so a restart never ends that drain.
+//! Invariant: one transaction changes the node's state and its marker. Neither a crash nor a
+//! concurrent change can therefore make a drain permanent, or let a restart end a permanent one.
 
 use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::time::timeout;
 use tonic::Status;
 use warren_broker_core::definitions::{InitialVersion, ParameterKey, ParameterRow, RowStore};
-use warren_cluster::administration::Refused;
 use warren_cluster::cluster::Cluster;
 use warren_cluster::task::spawn;
 use warren_cluster_core::ids::NodeId;
-use warren_cluster_core::members::NodeState;
+use warren_cluster_core::members::{Directory, NodeState};
 use warren_cluster_core::rows::{Committed, Precondition, RowKey, Transaction, Write};
 
 use crate::audit::{Event, Principal, describe};
@@ -24,6 +23,18 @@ use crate::broker::Broker;
 
 const RETRY_PERIOD: Duration = Duration::from_secs(1);
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// A change of a node's maintenance mode.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Change {
+    /// Also makes a current drain permanent. The node may be down.
+    Drain,
+    /// A current drain stays permanent or temporary.
+    DrainUntilRestart,
+    Resume,
+    /// Ends only a drain that has the marker.
+    ResumeAfterRestart,
+}
 
 /// Drains this node until it restarts or is resumed. Returns whether its leaderships will move.
 pub async fn drain(broker: &Broker, who: &impl Display) -> Result<bool, Status> {
@@ -36,11 +47,9 @@ pub async fn drain(broker: &Broker, who: &impl Display) -> Result<bool, Status> 
         return Ok(false);
     }
     super::check_drain(broker, node).await?;
-    // An earlier drain stays permanent or temporary.
-    if !is_draining(&cluster) {
-        commit(broker, Vec::new(), mark(node)).await?;
-    }
-    super::begin_drain(broker, who, node).await.map(|()| true)
+    change(broker, node, Change::DrainUntilRestart).await?;
+    tracing::info!(%who, %node, "draining node");
+    Ok(true)
 }
 
 /// Resumes this node if it was drained until its restart. After a failure, the startup continues
@@ -64,31 +73,79 @@ pub async fn end_after_restart(broker: &Arc<Broker>) {
 async fn resume(broker: &Broker) -> Result<(), Status> {
     let cluster = super::of(broker)?;
     let node = cluster.node();
-    // The topology does not have the marker, so a conditional write tests for it.
-    let is_marked = vec![Precondition::Present(marker(node))];
-    if !is_draining(&cluster) || !commit(broker, is_marked, mark(node)).await? {
-        return Ok(());
+    if is_draining(&cluster) && change(broker, node, Change::ResumeAfterRestart).await? {
+        tracing::info!("leaving maintenance mode, because the node has restarted");
+        let event = Event::new("node", "resume").name(node);
+        broker.audit().record_by(Principal::SYSTEM, event);
     }
-    match cluster.set_state(node, NodeState::Active).await {
-        Err(cause @ Refused::Unavailable(_)) => return Err(super::refused(&cause)),
-        // The node's removal has begun in the meantime.
-        Err(cause) => tracing::warn!(%cause, "the node stays in maintenance mode"),
-        Ok(()) => {
-            tracing::info!("leaving maintenance mode, because the node has restarted");
-            let event = Event::new("node", "resume").name(node);
-            broker.audit().record_by(Principal::SYSTEM, event);
-        }
-    }
-    unmark(broker, node).await
+    Ok(())
 }
 
-/// Makes a current or later drain of the node permanent. The node may be down.
-pub(super) async fn unmark(broker: &Broker, node: NodeId) -> Result<(), Status> {
-    let row = marker(node);
-    let is_marked = vec![Precondition::Present(row.clone())];
-    commit(broker, is_marked, Write::Delete { row })
+/// Returns once this node's rows have the change, or false if a marker that it needs is missing.
+pub(super) async fn change(broker: &Broker, node: NodeId, change: Change) -> Result<bool, Status> {
+    let cluster = super::of(broker)?;
+    let unavailable = || {
+        Status::unavailable(
+            "the cluster is unavailable: it has not stored the change of the maintenance mode",
+        )
+    };
+    let mut rows = cluster.watch();
+    let committing = async {
+        loop {
+            let directory = Arc::clone(&rows.borrow_and_update());
+            let (transaction, sets_state) = plan(&cluster, &directory, node, change)?;
+            let version_in = |it: &Directory| it.nodes.get(&node).map(|row| row.version);
+            let committed = broker.commit(RowStore::Replicated, transaction).await;
+            let is_done = match committed.ok_or_else(unavailable)? {
+                Committed::Yes { .. } if !sets_state => return Ok(true),
+                Committed::Yes { .. } => true,
+                Committed::Conflict { row, .. } if row == marker(node) => return Ok(false),
+                Committed::Conflict { .. } => false,
+            };
+            let newer = rows.wait_for(|it| version_in(it) != version_in(&directory));
+            newer.await.map_err(|_| unavailable())?;
+            if is_done {
+                return Ok(true);
+            }
+        }
+    };
+    timeout(COMMIT_TIMEOUT, committing)
         .await
-        .map(drop)
+        .map_err(|_| unavailable())?
+}
+
+/// The transaction, and whether it writes the node's row. It fails if that row has changed since
+/// `directory`, even if the node seems to have the wanted state already.
+fn plan(
+    cluster: &Cluster,
+    directory: &Directory,
+    node: NodeId,
+    change: Change,
+) -> Result<(Transaction, bool), Status> {
+    let state = match change {
+        Change::Drain | Change::DrainUntilRestart => NodeState::Draining,
+        Change::Resume | Change::ResumeAfterRestart => NodeState::Active,
+    };
+    let planned = cluster.plan_state(directory, node, state);
+    let planned = planned.map_err(|why| super::refused(&why))?;
+    let sets_state = planned.is_some();
+    let mut transaction = planned
+        .or_else(|| directory.keep_node(node))
+        .unwrap_or_default();
+    let row = marker(node);
+    if change == Change::ResumeAfterRestart {
+        // The topology does not have the marker, so a precondition tests for it.
+        transaction
+            .preconditions
+            .push(Precondition::Present(row.clone()));
+    }
+    if change != Change::DrainUntilRestart {
+        transaction.writes.push(Write::Delete { row });
+    } else if sets_state {
+        let value = ParameterRow::new(true).encode();
+        transaction.writes.push(Write::Put { row, value });
+    }
+    Ok((transaction, sets_state))
 }
 
 fn is_draining(cluster: &Cluster) -> bool {
@@ -105,30 +162,4 @@ fn marker(node: NodeId) -> RowKey {
         ..InitialVersion::KEY
     };
     key.encode()
-}
-
-fn mark(node: NodeId) -> Write {
-    Write::Put {
-        row: marker(node),
-        value: ParameterRow::new(true).encode(),
-    }
-}
-
-/// Returns whether the preconditions were met.
-async fn commit(
-    broker: &Broker,
-    preconditions: Vec<Precondition>,
-    write: Write,
-) -> Result<bool, Status> {
-    let transaction = Transaction {
-        preconditions,
-        writes: vec![write],
-    };
-    let committing = broker.commit(RowStore::Replicated, transaction);
-    match tokio::time::timeout(COMMIT_TIMEOUT, committing).await {
-        Ok(Some(committed)) => Ok(matches!(committed, Committed::Yes { .. })),
-        Ok(None) | Err(_) => Err(Status::unavailable(
-            "the cluster is unavailable: it has not stored whether the drain ends at a restart",
-        )),
-    }
 }

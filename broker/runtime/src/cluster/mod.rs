@@ -21,6 +21,7 @@ use warren_cluster_core::ids::NodeId;
 use warren_cluster_core::members::{Directory, NodeState};
 use warren_cluster_core::placement;
 
+use self::maintenance::Change;
 use crate::audit::{Event, describe};
 use crate::broker::Broker;
 use crate::broker::health::{Assessment, Freshness};
@@ -110,8 +111,9 @@ pub async fn add_node(
 pub async fn drain_node(broker: &Broker, who: &impl Display, id: NodeId) -> Result<(), Status> {
     describe(Event::new("node", "drain").name(id));
     check_drain(broker, id).await?;
-    maintenance::unmark(broker, id).await?;
-    begin_drain(broker, who, id).await
+    maintenance::change(broker, id, Change::Drain).await?;
+    tracing::info!(%who, node = %id, "draining node");
+    Ok(())
 }
 
 async fn check_drain(broker: &Broker, id: NodeId) -> Result<(), Status> {
@@ -126,19 +128,12 @@ async fn check_drain(broker: &Broker, id: NodeId) -> Result<(), Status> {
     Ok(())
 }
 
-async fn begin_drain(broker: &Broker, who: &impl Display, id: NodeId) -> Result<(), Status> {
-    set_state(broker, id, NodeState::Draining).await?;
-    tracing::info!(%who, node = %id, "draining node");
-    Ok(())
-}
-
 pub async fn resume_node(broker: &Broker, who: &impl Display, id: NodeId) -> Result<(), Status> {
     describe(Event::new("node", "resume").name(id));
-    set_state(broker, id, NodeState::Active).await?;
+    maintenance::change(broker, id, Change::Resume).await?;
     if id == of(broker)?.node() {
         broker.set_suspended(false);
     }
-    maintenance::unmark(broker, id).await?;
     tracing::info!(%who, node = %id, "node resumed");
     Ok(())
 }

@@ -287,6 +287,17 @@ impl Directory {
         })
     }
 
+    /// A transaction without writes, which fails if the node's row has changed. Returns `None` if
+    /// the node is unknown.
+    #[must_use]
+    pub fn keep_node(&self, id: NodeId) -> Option<Transaction> {
+        let version = self.nodes.get(&id)?.version;
+        Some(Transaction {
+            preconditions: vec![Precondition::Unchanged(node_key(id), version)],
+            writes: Vec::new(),
+        })
+    }
+
     /// Changes a node's state. Returns `None` if the node is unknown or already has that state.
     #[must_use]
     pub fn put_state(&self, id: NodeId, state: NodeState) -> Option<Transaction> {

@@ -99,31 +99,39 @@ impl Cluster {
     /// # Errors
     /// If the node does not exist or is already leaving, or the rows cannot be changed.
     pub fn set_state(&self, node: NodeId, state: NodeState) -> BoxFuture<'_, Result<(), Refused>> {
-        Box::pin(async move {
-            self.change(|directory| {
-                let row = directory.nodes.get(&node).map(|row| &row.value);
-                // The state is compared first, because a node whose removal has succeeded
-                // is no longer a member.
-                if row.is_some_and(|row| row.state == state) {
-                    return Ok(None);
-                }
-                let row = row.filter(|row| row.is_member());
-                let row = row.ok_or(Refused::UnknownNode(node))?;
-                if row.state == NodeState::Leaving && state != NodeState::Removed {
-                    let text = format!("node {node} is leaving the cluster");
-                    return Err(Refused::Never(text));
-                }
-                if state != NodeState::Active && !self.has_active_node_except(directory, &[node]) {
-                    let text = format!(
-                        "node {node} is the last active node that can lead shards; resume or add \
-                         another node first"
-                    );
-                    return Err(Refused::NotNow(text));
-                }
-                Ok(directory.put_state(node, state))
-            })
-            .await
-        })
+        Box::pin(self.change(move |directory| self.plan_state(directory, node, state)))
+    }
+
+    /// The transaction that sets a node's state, or `None` if the node has that state already.
+    ///
+    /// # Errors
+    /// If the node does not exist, is already leaving, or is the last active one.
+    pub fn plan_state(
+        &self,
+        directory: &Directory,
+        node: NodeId,
+        state: NodeState,
+    ) -> Result<Option<Transaction>, Refused> {
+        let row = directory.nodes.get(&node).map(|row| &row.value);
+        // The state is compared first, because a node whose removal has succeeded is no longer a
+        // member.
+        if row.is_some_and(|row| row.state == state) {
+            return Ok(None);
+        }
+        let row = row.filter(|row| row.is_member());
+        let row = row.ok_or(Refused::UnknownNode(node))?;
+        if row.state == NodeState::Leaving && state != NodeState::Removed {
+            let text = format!("node {node} is leaving the cluster");
+            return Err(Refused::Never(text));
+        }
+        if state != NodeState::Active && !self.has_active_node_except(directory, &[node]) {
+            let text = format!(
+                "node {node} is the last active node that can lead shards; resume or add another \
+                 node first"
+            );
+            return Err(Refused::NotNow(text));
+        }
+        Ok(directory.put_state(node, state))
     }
 
     /// Starts the removal of several nodes in one transaction, so that no replica moves to a node
