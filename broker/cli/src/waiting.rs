@@ -10,6 +10,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Code, Response};
 use warren_api::admin_v1::{self as proto, NodeState};
+use warren_cluster::PlacementOptions;
 use warren_cluster::formation::resize_order;
 
 use super::client::{Target, refused};
@@ -178,7 +179,7 @@ fn judge_stop(status: &proto::ClusterStatusResponse) -> Result<&'static str, Str
     let Some(node) = nodes.find(|it| it.id == status.answered_by && it.quorum_critical) else {
         return Ok("the node can be stopped safely");
     };
-    if status.nodes.len() < 3 {
+    if !PlacementOptions::default().has_spare_voter(status.nodes.len()) {
         return Ok("a cluster of two has no spare voter to wait for");
     }
     // A node before 0.5.0 reports no cause.

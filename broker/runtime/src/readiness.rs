@@ -18,6 +18,7 @@ use warren_cluster::cluster::{Cluster, LINKS_WAIT};
 use warren_cluster_core::ids::{NodeId, ReplicaId, ShardId};
 use warren_cluster_core::lane::ShardStatus;
 use warren_cluster_core::members::{Directory, NodeState, Replicas};
+use warren_cluster_core::placement;
 
 use self::impediment::Withdrawal;
 use crate::broker::Broker;
@@ -32,8 +33,6 @@ const PEERS_WAIT: Duration = Duration::from_secs(60);
 const RELAYED_LINK_WAIT: Duration = Duration::from_secs(15);
 /// A node without a leader of the definitions cannot route. This is far longer than an election.
 const PARTITION_LIMIT: Duration = Duration::from_secs(15);
-/// The number of voters from which a shard survives the loss of one.
-const VOTERS_WANTED: usize = 3;
 
 /// The current verdict. It exists before the broker does.
 #[derive(Debug)]
@@ -81,9 +80,12 @@ pub async fn watch(readiness: Arc<Readiness>, broker: Arc<Broker>, cluster: Arc<
             let report = overview.nodes.get(&cluster.node());
             let local = report.and_then(|it| it.as_ref().ok());
             let views = (led, local.map_or(&[][..], |it| &it.replicas));
-            verdict = has_formed(directory, broker.config().bootstrap_expect)
+            let placement = cluster.placement_options();
+            let size = placement.shard_size(active_nodes(directory));
+            let awaited_voters = awaits_peers.then_some(size.voters);
+            verdict = has_formed(directory, placement, broker.config().bootstrap_expect)
                 .and_then(|()| has_links(directory, &unlinked))
-                .and_then(|()| progress.check(directory, views, cluster.node(), awaits_peers));
+                .and_then(|()| progress.check(directory, views, cluster.node(), awaited_voters));
             if verdict.is_ok() {
                 catch_up = None;
             }
@@ -105,8 +107,14 @@ pub async fn watch(readiness: Arc<Readiness>, broker: Arc<Broker>, cluster: Arc<
 
 /// Fails while a new cluster is too small for the replicas that its expected size promises. Nodes
 /// that have left count too, so that an outdated setting cannot block a cluster that has shrunk.
-pub fn has_formed(directory: &Directory, expected: Option<u16>) -> Result<(), String> {
-    let wanted = usize::from(expected.unwrap_or(1)).min(VOTERS_WANTED);
+pub fn has_formed(
+    directory: &Directory,
+    placement: &placement::Options,
+    expected: Option<u16>,
+) -> Result<(), String> {
+    let wanted = placement
+        .shard_size(expected.map_or(1, usize::from))
+        .replicas;
     match directory.nodes.len() {
         joined if joined < wanted => Err(format!("only {joined} of {wanted} nodes have joined")),
         _ => Ok(()),
@@ -135,16 +143,18 @@ fn has_links(directory: &Directory, unlinked: &BTreeSet<NodeId>) -> Result<(), S
     }
 }
 
-/// Fails until the definitions and the shards have the voters that the expected size promises. A
+/// Fails until the definitions and the shards have the replicas that the expected size promises. A
 /// node counts as joined from its admission on, but may fail before it has any replica.
 pub fn has_replicated(
     directory: &Directory,
     led: &BTreeMap<ShardId, ShardStatus>,
+    placement: &placement::Options,
     expected: Option<u16>,
 ) -> Result<(), String> {
-    let wanted = usize::from(expected.unwrap_or(1)).min(VOTERS_WANTED);
-    let wanted = wanted.min(active_nodes(directory));
-    let few = led.values().filter(|it| it.members.voters.len() < wanted);
+    let size = placement.shard_size(expected.map_or(1, usize::from).min(active_nodes(directory)));
+    let wanted = size.replicas;
+    let members = led.values().map(|it| &it.members);
+    let few = members.filter(|it| it.all().count() < wanted || it.voters.len() < size.voters);
     match (led.is_empty(), few.count()) {
         (true, _) => Err("no shard has a leader".to_owned()),
         (_, 0) => Ok(()),
@@ -164,17 +174,18 @@ struct CatchUp(BTreeSet<ShardId>);
 
 impl CatchUp {
     /// `led` has the leaders' views of the shards, and `local` has this node's own.
+    /// `awaited_voters` is the number of voters per shard, while the node still waits for others.
     fn check(
         &mut self,
         directory: &Directory,
         (led, local): (&BTreeMap<ShardId, ShardStatus>, &[ShardStatus]),
         node: NodeId,
-        awaits_peers: bool,
+        awaited_voters: Option<usize>,
     ) -> Result<(), String> {
         let namesakes = earlier_namesakes(directory, node);
         let is_predecessor =
             |replica: &ReplicaId| namesakes.get(&replica.node()) == Some(&NodeState::Leaving);
-        let awaits_voters = awaits_peers && active_nodes(directory) >= VOTERS_WANTED;
+        let awaits_peers = awaited_voters.is_some();
         let (mut leaderless, mut incomplete, mut behind) = (0, 0, 0);
         for (shard, row) in &directory.replicas {
             let (row, own) = (&row.value, row.value.on(node));
@@ -187,7 +198,7 @@ impl CatchUp {
                 continue;
             };
             let voters = &status.members.voters;
-            let lacks_voters = awaits_voters && voters.len() < VOTERS_WANTED;
+            let lacks_voters = awaited_voters.is_some_and(|it| voters.len() < it);
             incomplete += u32::from(lacks_voters || voters.iter().any(is_predecessor));
             let Some(own) = own else { continue };
             if has_joined(row, status, own) && !status.health.lagging.contains(&own) {
@@ -293,7 +304,7 @@ mod tests {
         let (all, mut progress) = ([1, 2, 3], CatchUp::default());
         let directory = directory(&["a", "b", "c"], &all);
         let mut check =
-            |lagging| progress.check(&directory, (&led(&all, lagging), &[]), NodeId(3), true);
+            |lagging| progress.check(&directory, (&led(&all, lagging), &[]), NodeId(3), Some(3));
         assert!(check([&[3], &[3]]).is_err());
         assert!(check([&[], &[3]]).is_err());
         assert_eq!(check([&[3], &[2]]), Ok(()));
@@ -311,7 +322,7 @@ mod tests {
     fn shards_without_a_leader_delay_readiness_only_for_a_while() {
         let (directory, led) = (directory(&["a", "b", "c"], &[1, 2, 3]), BTreeMap::new());
         let check = |awaits| CatchUp::default().check(&directory, (&led, &[]), NodeId(1), awaits);
-        assert_eq!([true, false].map(|it| check(it).is_ok()), [false, true]);
+        assert_eq!([Some(3), None].map(|it| check(it).is_ok()), [false, true]);
     }
 
     #[test]
@@ -321,7 +332,7 @@ mod tests {
             directory.nodes.get_mut(&NodeId(1)).unwrap().value.state = predecessor;
             let local = Vec::from_iter(led(local_voters, [&[], &[]]).into_values());
             let views = (&BTreeMap::new(), &local[..]);
-            let verdict = CatchUp::default().check(&directory, views, NodeId(4), false);
+            let verdict = CatchUp::default().check(&directory, views, NodeId(4), None);
             verdict.is_ok()
         };
         assert!(!is_ready(NodeState::Leaving, &[1, 2, 3], &[]));
@@ -336,12 +347,29 @@ mod tests {
     fn admitted_node_that_fails_holds_back_new_nodes_but_not_the_readiness_of_old_ones() {
         let directory = directory(&["a", "b", "c"], &[1, 2]);
         let (two, three) = (led(&[1, 2], [&[], &[]]), led(&[1, 2, 3], [&[], &[]]));
-        assert!(has_replicated(&directory, &two, Some(3)).is_err());
-        assert_eq!(has_replicated(&directory, &three, Some(10)), Ok(()));
-        let check = |awaits_peers| {
-            CatchUp::default().check(&directory, (&two, &[]), NodeId(1), awaits_peers)
+        let placement = &placement::Options::default();
+        assert!(has_replicated(&directory, &two, placement, Some(3)).is_err());
+        assert_eq!(
+            has_replicated(&directory, &three, placement, Some(10)),
+            Ok(())
+        );
+        let check = |voters| CatchUp::default().check(&directory, (&two, &[]), NodeId(1), voters);
+        assert_eq!([Some(3), None].map(|it| check(it).is_ok()), [false, true]);
+    }
+
+    #[test]
+    fn new_cluster_of_two_waits_for_a_learner_and_one_of_three_for_its_votes() {
+        let is_replicated = |names: &[&str], learners: &[u64]| {
+            let mut led = led(&[1], [&[], &[]]);
+            for status in led.values_mut() {
+                status.members.learners = replicas(learners);
+            }
+            let (placement, expected) = (placement::Options::default(), names.len() as u16);
+            has_replicated(&directory(names, &[1]), &led, &placement, Some(expected)).is_ok()
         };
-        assert_eq!([true, false].map(|it| check(it).is_ok()), [false, true]);
+        assert!(!is_replicated(&["a", "b"], &[]));
+        assert!(is_replicated(&["a", "b"], &[2]));
+        assert!(!is_replicated(&["a", "b", "c"], &[2, 3]));
     }
 
     #[test]
@@ -350,14 +378,15 @@ mod tests {
             let (directory, led) = (directory(names, voters), led(voters, [&[], &[]]));
             let node = NodeId(names.len() as u64);
             CatchUp::default()
-                .check(&directory, (&led, &[]), node, true)
+                .check(&directory, (&led, &[]), node, Some(3))
                 .is_ok()
         };
         assert!(is_ready(&["a", "b", "c", "d"], &[1, 2, 3]));
         assert!(!is_ready(&["a", "b", "c", "a"], &[1, 2, 3]));
         assert!(is_ready(&["a", "b", "c", "a"], &[2, 3, 4]));
         assert!(!is_ready(&["a", "b", "c"], &[1]));
-        assert!(has_formed(&directory(&["a"], &[1]), Some(3)).is_err());
-        assert!(has_formed(&directory(&["a", "b", "c"], &[1]), Some(10)).is_ok());
+        let placement = &placement::Options::default();
+        assert!(has_formed(&directory(&["a"], &[1]), placement, Some(3)).is_err());
+        assert!(has_formed(&directory(&["a", "b", "c"], &[1]), placement, Some(10)).is_ok());
     }
 }

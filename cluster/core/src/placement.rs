@@ -147,6 +147,30 @@ impl Default for Options {
     }
 }
 
+/// The numbers of a shard's replicas, and of the voters among them.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ShardSize {
+    pub replicas: usize,
+    pub voters: usize,
+}
+
+impl Options {
+    /// The size that placement gives a queue shard in a cluster of this many nodes. Shard 0 is at
+    /// least as large. Code that waits for replicas must use this, or it may wait forever.
+    #[must_use]
+    pub fn shard_size(&self, nodes: usize) -> ShardSize {
+        let replicas = nodes.min(self.replication).max(1);
+        let voters = facts::odd(replicas);
+        ShardSize { replicas, voters }
+    }
+
+    /// Whether the shards of a cluster of this many nodes keep a majority without any one node.
+    #[must_use]
+    pub fn has_spare_voter(&self, nodes: usize) -> bool {
+        self.shard_size(nodes).voters > 1
+    }
+}
+
 /// The reason for a change of placement.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Reason {

@@ -53,3 +53,4 @@ pub use util::fatal::vital;
 pub use util::files;
 pub use util::log_throttle::Throttle;
 pub use util::task;
+pub use warren_cluster_core::placement::Options as PlacementOptions;

@@ -14,7 +14,10 @@ use crate::cluster::Operator;
 use crate::{Context, admin, http, system};
 
 pub(crate) const TESTS: crate::Tests = crate::Tests {
-    gate: crate::tests![identical_nodes_form_one_cluster_and_replace_a_lost_disk,],
+    gate: crate::tests![
+        identical_nodes_form_one_cluster_and_replace_a_lost_disk,
+        status_reports_a_cluster_whose_shards_work_while_no_node_serves,
+    ],
     long: crate::tests![
         unlisted_member_keeps_wiped_nodes_from_forming_a_second_cluster,
         resize_removes_nodes_that_then_idle_and_can_join_again,
@@ -57,7 +60,7 @@ fn start_together(nodes: &[Node]) -> Result<Vec<Running>> {
     running.map(|(it, node)| await_ready(it, node)).collect()
 }
 
-fn await_ready(starting: Starting, node: &Node) -> Result<Running> {
+pub(crate) fn await_ready(starting: Starting, node: &Node) -> Result<Running> {
     let running = starting.wait(node.data())?;
     await_probe(node, "/health/ready", 200, "ok")?;
     Ok(running)
@@ -272,6 +275,21 @@ pub(crate) fn restarted_founder_accepts_no_clients_until_its_shards_are_replicat
     }
     let _running = start_together(&nodes)?;
     runtime.block_on(fill(&nodes[0]))
+}
+
+pub(crate) fn status_reports_a_cluster_whose_shards_work_while_no_node_serves(
+    context: &Context,
+    _: &Runtime,
+) -> Result<()> {
+    let mut node = nodes(context, "not-serving", 1)?.remove(0);
+    node.set("WARREN_BOOTSTRAP_EXPECT", "1");
+    await_ready(node.spawn()?, &node)?.stop()?;
+    node.set("WARREN_BOOTSTRAP_EXPECT", "3");
+    let waiting = node.spawn()?;
+    await_probe(&node, "/health/ready", 503, "only 1 of 3 nodes")?;
+    let status: Value = serde_json::from_str(&job(&node, &["cluster", "status", "--json"])?)?;
+    ensure!(status["problems"][0]["kind"] == "not-serving", "{status}");
+    waiting.kill()
 }
 
 pub(crate) fn stop_hook_of_rabbitmqs_operator_waits_and_drains_until_the_restart(

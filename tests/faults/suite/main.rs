@@ -36,6 +36,7 @@ mod links;
 mod logs;
 mod management;
 mod message_backups;
+mod new_clusters;
 mod objects;
 mod open_ended_load;
 mod operating;
@@ -150,6 +151,7 @@ const FEATURES: &[Tests] = &[
     disasters::TESTS,
     drop_in::TESTS,
     formation::TESTS,
+    new_clusters::TESTS,
     ledger::PARTIAL_TESTS,
     ledger::SELF_TESTS,
     ledger::SOAK_TESTS,

@@ -142,11 +142,12 @@ pub(super) async fn await_first_members(
     };
     let is_new = newcomer::is_marked(&config.data_dir);
     let (expected, mut warned) = (settings.expected, Instant::now());
+    let placement = cluster.placement_options();
     loop {
-        let mut formed = has_formed(&cluster.directory(), expected);
+        let mut formed = has_formed(&cluster.directory(), placement, expected);
         if formed.is_ok() && is_new {
             let overview = cluster.overview().await;
-            formed = has_replicated(&overview.directory, &overview.led(), expected);
+            formed = has_replicated(&overview.directory, &overview.led(), placement, expected);
         }
         let Err(reason) = formed else {
             return newcomer::unmark(&config.data_dir);

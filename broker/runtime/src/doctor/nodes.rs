@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use warren_cluster_core::placement;
+
 use super::facts::{Facts, is_ephemeral};
 use super::{Findings, checks};
 use crate::broker::backup_state::overdue_hours;
@@ -21,7 +23,7 @@ pub(super) struct Node {
 /// `other_zones` has the zone of each member that has not reported.
 pub(super) fn check(nodes: &[Node], other_zones: &[&str], now_ms: u64, findings: &mut Findings) {
     let members = nodes.len() + other_zones.len();
-    if members < 3 {
+    if !placement::Options::default().has_spare_voter(members) {
         let message = format!("{members} node(s) cannot survive the failure of one");
         findings.add(checks::NODE_COUNT, "", message);
     }
@@ -63,7 +65,7 @@ fn check_spread(nodes: &[Node], other_zones: &[&str], findings: &mut Findings) {
     }
     let mut zones = BTreeSet::from_iter(nodes.iter().map(|it| it.facts.zone.as_str()));
     zones.extend(other_zones.iter().copied());
-    if zones.len() < 3 && !zones.contains("") {
+    if !placement::Options::default().has_spare_voter(zones.len()) && !zones.contains("") {
         let message = format!("{} zone(s) cannot survive the failure of one", zones.len());
         findings.add(checks::ZONES, "", message);
     }

@@ -184,14 +184,14 @@ impl<'a> Facts<'a> {
         // At least one node is counted, so that the last node keeps its replicas even if it is
         // removed.
         let usable_nodes = kept.count().max(1);
-        let copies = usable_nodes.min(self.options.replication.max(1));
         if shard == ShardId::DEFINITIONS {
             let voters = usable_nodes.min(self.options.definitions_voters.max(1));
             let lingering = self.nodes.iter().filter(|node| node.lingers).count();
             return (usable_nodes + lingering, odd(voters));
         }
         let readers = self.readers.get(&shard).copied().unwrap_or(0);
-        (usable_nodes.min(copies + readers), odd(copies))
+        let size = self.options.shard_size(usable_nodes);
+        (usable_nodes.min(size.replicas + readers), size.voters)
     }
 }
 

@@ -46,6 +46,8 @@ pub(super) enum Suspicion {
     Link(Kind, NodeId, NodeId),
     Behind(NodeId),
     Unreported(NodeId),
+    /// No node accepts clients, as in every start of a cluster.
+    NotServing,
 }
 
 /// The start times that one assessment passes on to the next.

@@ -132,6 +132,8 @@ kinds! {
     NoLeader "no-leader" Replication Unavailable Cluster "Shards have no leader" START_NODES;
     ScaledDown "scaled-down" Replication Unavailable Cluster
         "Nodes were stopped without being removed" START_NODES;
+    NotServing "not-serving" Replication Unavailable Cluster "No node accepts clients"
+        "Request `/health/ready` from each node, which says what the node is waiting for.";
     PublishesBlocked "publishes-blocked" Replication Unavailable Cluster
         "Publishers are blocked" FREE_SPACE;
     NodePartitioned "node-partitioned" Replication Unavailable Node

@@ -4,9 +4,10 @@ use warren_cluster::formation::resize_order;
 use warren_cluster_core::ids::NodeId;
 use warren_cluster_core::members::{Node, NodeState};
 
-use super::assess::{Assessor, Facts};
+use super::assess::{Assessor, Facts, Suspicion};
 use super::finding::{Object, counted};
 use super::kinds::Kind;
+use super::report::NodeReport;
 use super::shards::Cluster;
 
 pub(super) fn assess(assessor: &mut Assessor<'_>, cluster: &Cluster<'_>) {
@@ -24,6 +25,29 @@ pub(super) fn assess(assessor: &mut Assessor<'_>, cluster: &Cluster<'_>) {
     let staying = Vec::from_iter(staying.into_iter().map(|it| it.0));
     add_scaled_down(assessor, cluster, &staying);
     add_lost_successor(assessor, cluster, &staying);
+    add_not_serving(assessor);
+}
+
+fn has_outage(assessor: &Assessor<'_>) -> bool {
+    let mut kinds = assessor.health.findings.iter().map(|it| it.kind);
+    kinds.any(|it| matches!(it, Kind::NoLeader | Kind::NoMajority))
+}
+
+/// Working shards are of no use while all nodes refuse their clients. An outage of the shards is
+/// the better explanation, because starting nodes wait for its end.
+fn add_not_serving(assessor: &mut Assessor<'_>) {
+    let facts = assessor.facts;
+    let responding = facts.replicas.iter().filter(|(_, report)| report.is_ok());
+    let reports = Vec::from_iter(responding.map(|(id, _)| facts.nodes.get(id)));
+    let refuses =
+        |it: &Option<&NodeReport>| it.is_some_and(|it| it.is_complete && !it.serves_clients);
+    if reports.is_empty() || !reports.iter().all(refuses) || has_outage(assessor) {
+        return;
+    }
+    // The finding has no grace period. The suspicion makes the metrics notice its end sooner.
+    assessor.confirm(Suspicion::NotServing);
+    let cause = "All nodes that respond are starting, stopping or in maintenance mode.";
+    assessor.add(Kind::NotServing, Object::default(), cause.to_owned());
 }
 
 fn was_shut_down(facts: Facts<'_>, id: NodeId) -> bool {
@@ -73,10 +97,8 @@ fn add_scaled_down(assessor: &mut Assessor<'_>, cluster: &Cluster<'_>, staying: 
     let facts = assessor.facts;
     let first_down = staying.iter().position(|it| cluster.is_down(*it));
     let (running, stopped) = staying.split_at(first_down.unwrap_or(0));
-    let mut kinds = assessor.health.findings.iter().map(|it| it.kind);
-    let has_outage = kinds.any(|it| matches!(it, Kind::NoLeader | Kind::NoMajority));
     let is_stopped = |id: &NodeId| cluster.is_down(*id) && was_shut_down(facts, *id);
-    if !has_outage || running.is_empty() || !stopped.iter().all(is_stopped) {
+    if !has_outage(assessor) || running.is_empty() || !stopped.iter().all(is_stopped) {
         return;
     }
     let names = Vec::from_iter(stopped.iter().map(|it| facts.node_name(*it))).join(", ");

@@ -38,6 +38,20 @@ fn check_sizes(fake: &FakeCluster) {
     }
 }
 
+/// Readiness waits for that size.
+#[test]
+fn every_shard_of_a_new_cluster_reaches_the_published_size() {
+    for nodes in 1..=7 {
+        let size = Options::default().shard_size(nodes);
+        for Shard { id, members, .. } in &cluster(nodes).cluster.shards {
+            assert!(
+                members.all().count() >= size.replicas && members.voters.len() >= size.voters,
+                "shard {id} of {nodes} nodes has {members:?}"
+            );
+        }
+    }
+}
+
 #[test]
 fn a_cluster_grows_from_one_node_to_twelve() {
     let mut fake = cluster(1);
