@@ -317,7 +317,10 @@ impl AcceptState {
     }
 
     async fn handshake(&self, tcp: TcpStream) -> Result<(TlsStream<TcpStream>, Caller), Refusal> {
-        let tls = |error: std::io::Error| Refusal::Tls(explain(&error));
+        let tls = |error: std::io::Error| match Refusal::is_hang_up(&error) {
+            true => Refusal::Abandoned,
+            false => Refusal::Tls(explain(&error)),
+        };
         tune(&tcp, None).map_err(tls)?;
         let mut sought = None;
         let accepted = timeout(self.handshake_timeout, self.accept(tcp, &mut sought)).await;

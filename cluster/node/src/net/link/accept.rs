@@ -1,6 +1,7 @@
 //! The accepting side of a link. Answers the handshake and reads messages until the connection
 //! ends.
 
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -32,6 +33,9 @@ pub enum Refusal {
     /// The caller expects a member of another cluster at this address.
     #[error("the peer expects {0} at this address")]
     ClusterMismatch(ClusterMismatch),
+    /// A node dials several addresses of a peer at once, and closes all connections but the first.
+    #[error("the peer closed the connection during its handshake")]
+    Abandoned,
     #[error("the peer did not finish its handshake in time")]
     Timeout,
     #[error("the peer supports neither the inter-node protocol nor gRPC")]
@@ -71,7 +75,16 @@ pub enum Refusal {
 }
 
 impl Refusal {
+    /// Whether a handshake has failed only because the caller has closed its connection.
+    pub(crate) fn is_hang_up(error: &io::Error) -> bool {
+        use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+        matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof)
+    }
+
     pub(crate) fn log(&self, from: SocketAddr) {
+        if *self == Self::Abandoned {
+            return tracing::debug!(%from, "cluster port: {self}");
+        }
         // A caller that expected another node at this address rejects this node's certificate.
         // That is normal after addresses have changed, and the caller logs the reason.
         if matches!(self, Self::Tls(cause) if cause.ends_with("alert: CertificateUnknown")) {
@@ -174,7 +187,11 @@ async fn hello(
         Caller::Admin(_) => return Err(Refusal::NotANode),
         Caller::Nobody => return Err(Refusal::NoCertificate),
     };
-    let invalid = |fault: Fault| Refusal::Handshake(fault.to_string());
+    let invalid = |fault: Fault| match fault {
+        Fault::Closed => Refusal::Abandoned,
+        Fault::Io(error) if Refusal::is_hang_up(&error) => Refusal::Abandoned,
+        fault => Refusal::Handshake(fault.to_string()),
+    };
     let (kind, payload) = frame::read(stream, HANDSHAKE_BYTES_LIMIT)
         .await
         .map_err(invalid)?;

@@ -107,6 +107,17 @@ async fn garbage_ends_only_its_own_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn caller_that_hangs_up_before_its_hello_has_done_nothing_wrong() {
+    let cluster = Cluster::new(1);
+    let mut one = Node::start(&cluster, 1).await;
+    let tcp = TcpStream::connect(one.port.address()).await;
+    drop(tcp.expect("connects"));
+    assert_eq!(one.refused().await, Refusal::Abandoned);
+    drop(dial_as(&one, &keys(&cluster, 2)).await);
+    assert_eq!(one.refused().await, Refusal::Abandoned);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn other_clusters_nodes_are_refused_on_both_sides() {
     let (cluster, other, forged) = (Cluster::new(1), Cluster::new(2), Cluster::new(1));
     let [mut one, mut two] = pair(&cluster).await;
