@@ -180,7 +180,7 @@ fn judge_stop(status: &proto::ClusterStatusResponse) -> Result<&'static str, Str
         return Ok("the node can be stopped safely");
     };
     if !PlacementOptions::default().has_spare_voter(status.nodes.len()) {
-        return Ok("a cluster of two has no spare voter to wait for");
+        return Ok("a cluster of two has no spare voter to wait for, so the stop pauses queues");
     }
     // A node before 0.5.0 reports no cause.
     let cause = match node.quorum_critical_cause.as_str() {
