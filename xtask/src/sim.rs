@@ -110,6 +110,7 @@ pub(crate) const BREAKS: &[(&str, Mode)] = &[
     ("link_forgets_position", Mode::Links),
     ("link_trusts_any_stream", Mode::Links),
     ("link_skips_lock", Mode::Links),
+    ("link_consumes_unlocked", Mode::Links),
     ("link_deletes_shared_queue", Mode::Links),
     ("amqp10_credit_exceeded", Mode::Amqp10),
     ("amqp10_drain_answered_early", Mode::Amqp10),

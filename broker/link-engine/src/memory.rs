@@ -1,6 +1,8 @@
 //! Adds up the message bytes that this node's links hold. Each link limits itself by that sum.
 //!
-//! Invariant: the links into a vhost with a quota (a tenant) never stop a link to another vhost.
+//! Invariants:
+//! - The links into a vhost with a quota (a tenant) never stop a link to another vhost.
+//! - Other links stop a link to another vhost or broker only beyond the overdraft.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,6 +20,8 @@ const WATERMARK_PARTS: u64 = 16;
 const BUDGET_BYTES_MIN: u64 = 8 << 20;
 /// A quota can block links for a long time, so the links into a tenant get one part in this many.
 const TENANT_PARTS: u64 = 4;
+/// Each destination may hold one message beyond the budget, up to this many budgets in total.
+const OVERDRAFT_FACTOR: u64 = 4;
 
 #[derive(Default)]
 pub struct Memory {
@@ -30,15 +34,25 @@ pub struct Memory {
     unparsed: AtomicU64,
 }
 
-/// The sum over the links into each vhost. The key says whether the URI has a host, because a full
-/// vhost must not stop the links to a vhost of the same name in another broker.
+/// The sum over the links into each vhost.
 #[derive(Default)]
-pub struct Destinations(BTreeMap<(String, bool), Arc<AtomicU64>>);
+pub struct Destinations(BTreeMap<(String, Host), Arc<AtomicU64>>);
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Host {
+    /// A tenant's URIs with a host share one sum, because any of them may lead to this cluster. A
+    /// full tenant still does not stop the links to a vhost of the same name in another broker.
+    OfTenant {
+        is_remote: bool,
+    },
+    Named(Option<(String, u16)>),
+}
 
 /// One link's part of the sum. Dropping it frees that part.
 pub struct Account {
     memory: Arc<Memory>,
-    destination: Arc<AtomicU64>,
+    /// The sums of the destination without a quota, and with one.
+    destinations: [Arc<AtomicU64>; 2],
     has_quota: bool,
     bytes: u64,
     unparsed: u64,
@@ -64,7 +78,7 @@ impl Account {
     pub fn new(memory: &Arc<Memory>) -> Self {
         Self {
             memory: Arc::clone(memory),
-            destination: Arc::default(),
+            destinations: Default::default(),
             has_quota: false,
             bytes: 0,
             unparsed: 0,
@@ -72,9 +86,12 @@ impl Account {
     }
 
     pub fn set_destination(&mut self, uri: &Uri, all: &mut Destinations) {
-        let (key, bytes) = ((uri.vhost().to_owned(), uri.address.is_some()), self.bytes);
+        let (is_remote, bytes) = (uri.address.is_some(), self.bytes);
+        let address = uri.address.as_ref().map(|it| (it.host.clone(), it.port));
+        let hosts = [Host::Named(address), Host::OfTenant { is_remote }];
         self.charge(0);
-        self.destination = Arc::clone(all.0.entry(key).or_default());
+        self.destinations =
+            hosts.map(|host| Arc::clone(all.0.entry((uri.vhost().to_owned(), host)).or_default()));
         self.charge(bytes);
     }
 
@@ -92,16 +109,27 @@ impl Account {
         if self.has_quota {
             return self.tenant_budget();
         }
+        let bytes = self.memory.budget_bytes();
+        let of_node = self.memory.charged.load(Ordering::Relaxed) - self.bytes;
+        let is_first = self.destination().load(Ordering::Relaxed) == self.bytes;
         Budget {
-            bytes: self.memory.budget_bytes(),
-            charged_to_others: self.memory.charged.load(Ordering::Relaxed) - self.bytes,
+            bytes,
+            charged_to_others: match is_first && of_node < OVERDRAFT_FACTOR * bytes {
+                // One free byte admits one message of any size.
+                true => of_node.min(bytes - 1),
+                false => of_node,
+            },
         }
+    }
+
+    fn destination(&self) -> &AtomicU64 {
+        &self.destinations[usize::from(self.has_quota)]
     }
 
     /// This budget is used up if either the tenant's part or the node's whole budget is.
     fn tenant_budget(&self) -> Budget {
         let bytes = self.memory.budget_bytes() / TENANT_PARTS;
-        let of_vhost = self.destination.load(Ordering::Relaxed) - self.bytes;
+        let of_vhost = self.destination().load(Ordering::Relaxed) - self.bytes;
         let of_tenants = self.memory.charged_to_tenants.load(Ordering::Relaxed) - self.bytes;
         let of_node = (of_tenants + self.memory.charged.load(Ordering::Relaxed)) / TENANT_PARTS;
         Budget {
@@ -117,9 +145,9 @@ impl Account {
     /// Replaces the link's charge.
     pub fn charge(&mut self, bytes: u64) {
         let old = std::mem::replace(&mut self.bytes, bytes);
+        replace_part(self.destination(), old, bytes);
         if self.has_quota {
             replace_part(&self.memory.charged_to_tenants, old, bytes);
-            replace_part(&self.destination, old, bytes);
         } else {
             replace_part(&self.memory.charged, old, bytes);
         }
@@ -189,6 +217,23 @@ mod tests {
         drop(blocked);
         all.remove_unused();
         assert!(all.0.is_empty());
+    }
+
+    #[test]
+    fn blocked_destinations_leave_one_message_to_each_other_one_within_the_overdraft() {
+        let (memory, mut all) = (Arc::new(Memory::default()), Destinations::default());
+        let mut link = |port: u16| {
+            let uri = Uri::parse(&format!("amqp://other:{port}")).expect("is valid");
+            let mut link = Account::new(&memory);
+            link.set_destination(&uri, &mut all);
+            link
+        };
+        let mut blocked = [1; 100].map(&mut link);
+        assert_eq!(blocked.iter_mut().map(admit).filter(|it| *it).count(), 8);
+        let mut healthy = [2; 2].map(&mut link);
+        assert_eq!(healthy.each_mut().map(admit), [true, false]);
+        let mut many = Vec::from_iter((3..100).map(link));
+        assert_eq!(many.iter_mut().map(admit).filter(|it| *it).count(), 32 - 9);
     }
 
     #[test]

@@ -97,6 +97,14 @@ pub(crate) fn beside_queue(queue: &ShortString, suffix: &str) -> ShortString {
     ShortStr::truncated(&name).to_short_string()
 }
 
+/// The name of a shovel's lock. It begins with the source queue, which permissions often allow.
+pub(crate) fn lock_of(queue: &ShortString, shovel: u64) -> ShortString {
+    let queue = queue.to_string();
+    let prefix = queue.strip_prefix("amq.").unwrap_or(&queue);
+    let prefix = &prefix[..prefix.floor_char_boundary(PREFIX_BYTES_MAX)];
+    ShortStr::truncated(&format!("{prefix} lock {shovel:016x}")).to_short_string()
+}
+
 fn shortened(name: String) -> String {
     if name.len() <= PREFIX_BYTES_MAX {
         return name;

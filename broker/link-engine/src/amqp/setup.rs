@@ -4,11 +4,15 @@
 //! - A queue of the link's own is bound only after its name is stored, so no queue can collect
 //!   messages that the link's next run would not find.
 //! - A restored link does not touch its queue while another cluster consumes from it.
+//! - A shovel that keeps the order consumes only while its connection has an exclusive queue as a
+//!   lock. Its earlier connections, also those of other nodes, have then returned their deliveries.
 
 use std::collections::VecDeque;
 
 use warren_broker_model::definitions::links::ShovelSource;
-use warren_broker_model::definitions::{LinkState, OwnQueue};
+use warren_broker_model::definitions::{LinkState, OwnQueue, link_hash};
+use warren_cluster_core::broken;
+use warren_cluster_core::ids::Instant;
 use warren_protocol::{FieldTable, ShortStr, ShortString};
 
 use super::client::{Declared, Error, Event};
@@ -18,6 +22,10 @@ use crate::context::{Context, Facts};
 use crate::journal::Journal;
 use crate::plan::Job;
 use crate::{names, position};
+
+const LOCK_RETRY_MILLIS: u64 = 500;
+/// The link reports the wait for its lock as a failure after this many tries.
+const LOCK_TRIES_MAX: u32 = 60;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Step {
@@ -31,6 +39,7 @@ enum Step {
     /// For a user whose permissions allow only names such as `amq.gen-..`.
     DeclareServerNamed,
     BindQueue,
+    Lock,
 }
 
 pub(super) struct Setup {
@@ -38,6 +47,8 @@ pub(super) struct Setup {
     pub(super) queue: ShortString,
     /// The ready messages of the queue. `None` if the user may not see them.
     pub(super) backlog: Option<u32>,
+    lock_tries: u32,
+    lock_at: Instant,
 }
 
 impl Setup {
@@ -45,17 +56,23 @@ impl Setup {
         let (spec, job) = (&*facts.spec, &facts.job);
         let declarations = job.shovel().map_or(0, |it| it.source_declarations.len());
         let has_exchange = names::source_exchange(spec, job).is_some();
+        // Every node runs a static shovel, and a stream has no deliveries to return.
+        let needs_lock = job.shovel().is_some_and(|it| it.keeps_order)
+            && !(spec.is_static() || facts.reads_stream || broken!("link_consumes_unlocked"));
         let steps = std::iter::once(Step::LogIn)
             .chain((0..declarations).map(Step::Declaration))
             .chain(has_exchange.then_some(Step::FindExchange))
             .chain([Step::FindQueue])
-            .chain((has_exchange && job.shovel().is_some()).then_some(Step::BindQueue));
+            .chain((has_exchange && job.shovel().is_some()).then_some(Step::BindQueue))
+            .chain(needs_lock.then_some(Step::Lock));
         let own = journal.state.queue.as_deref().unwrap_or_default();
         let own = || ShortStr::truncated(own).to_short_string();
         Self {
             steps: steps.collect(),
             queue: names::given_queue(spec, job).cloned().unwrap_or_else(own),
             backlog: None,
+            lock_tries: 0,
+            lock_at: Instant::default(),
         }
     }
 
@@ -69,7 +86,7 @@ impl Setup {
         while let Some(&step) = self.steps.front() {
             if !connection.is_calling() {
                 let may_bind = journal.state.queue.is_none() || journal.has_saved_identity();
-                if !may_bind {
+                if !may_bind || !cx.is_due(self.lock_at) {
                     return Ok(false);
                 }
                 self.send(step, connection, facts, cx);
@@ -80,6 +97,8 @@ impl Setup {
             self.steps.pop_front();
             match response {
                 Ok(_) if step == Step::LogIn => self.logged_in(connection, facts)?,
+                Ok(_) if step == Step::Lock => {}
+                Err(error) if step == Step::Lock => self.lock_refused(error, cx)?,
                 Ok(Event::Declared(queue)) => self.found(step, queue, (facts, journal), cx)?,
                 Ok(_) => {}
                 Err(error) => self.refused(step, error, (facts, journal), cx)?,
@@ -116,8 +135,48 @@ impl Setup {
                 };
                 connection.call(&methods::bind_queue(&self.queue, exchange, key), now);
             }
+            (Step::Lock, _) => {
+                let flags = QueueFlags {
+                    durable: false,
+                    exclusive: true,
+                    auto_delete: false,
+                };
+                let arguments = FieldTable::new().with("x-internal-purpose", "shovel");
+                let arguments = arguments.with("x-queue-type", "classic");
+                connection.declare_queue(&self.lock_name(facts), (flags, &arguments), now);
+            }
             _ => unreachable!("{step:?} is not sent for this kind of link"),
         }
+    }
+
+    /// Other shovels of the same queue, also in other clusters, have other locks.
+    fn lock_name(&self, facts: &Facts) -> ShortString {
+        let id = link_hash(&[facts.route.cluster.as_bytes(), &facts.spec.id.to_le_bytes()]);
+        names::lock_of(&self.queue, id)
+    }
+
+    fn lock_refused(&mut self, error: Error, cx: &mut Context<'_>) -> Result<(), Error> {
+        match error.channel_code() {
+            Some(Error::LOCKED) if self.lock_tries < LOCK_TRIES_MAX => {
+                self.lock_tries += 1;
+                self.lock_at = cx.after(LOCK_RETRY_MILLIS);
+                self.steps.push_front(Step::Lock);
+            }
+            Some(Error::LOCKED) => {
+                let text = "the source has not closed the shovel's previous connection, which may \
+                            still hold earlier messages; wait, or close it at the source";
+                return Err(Error::Other(text.to_owned()));
+            }
+            Some(Error::ACCESS_REFUSED | Error::PRECONDITION_FAILED) => {
+                let text = format!(
+                    "the shovel cannot declare its lock queue at the source, so a lost connection \
+                     or node can change the order: {error}"
+                );
+                cx.notes.push(("lock", text));
+            }
+            _ => return Err(error),
+        }
+        Ok(())
     }
 
     /// Binds the queue of a shovel to its source exchange again, without waiting for the response.

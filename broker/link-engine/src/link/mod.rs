@@ -105,6 +105,8 @@ pub struct Link {
     must_stop: bool,
     /// Why the link has ended by itself.
     halt: Option<String>,
+    /// When the halted link finishes, so that its driver starts it again.
+    restart_at: Option<Instant>,
     stored: Option<Stored>,
     moved: VecDeque<Moved>,
     mover_blocked: Option<String>,
@@ -164,6 +166,7 @@ impl Link {
             last_tags: Vec::new(),
             must_stop: false,
             halt: None,
+            restart_at: None,
             stored: None,
             moved: VecDeque::new(),
             mover_blocked: None,
@@ -279,7 +282,8 @@ impl Link {
         self.must_stop = true;
     }
 
-    /// Whether the driver may drop the link. After a conflict, that happens without [`Self::stop`].
+    /// Whether the driver may drop the link. After a conflict or for a restart, that happens
+    /// without [`Self::stop`].
     #[must_use]
     pub fn is_finished(&self) -> bool {
         matches!(self.phase, Phase::Finished)

@@ -48,6 +48,7 @@ impl Link {
                 Phase::Halted
             }
             Phase::Halted if self.must_stop => Phase::Cleaning(Box::new(Cleanup::new(cx))),
+            Phase::Halted if self.restart_at.is_some_and(|at| cx.is_due(at)) => Phase::Finished,
             Phase::Cleaning(_) => match self.clean_up(cx) {
                 true => Phase::Finished,
                 false => return,

@@ -13,6 +13,8 @@ use crate::position::{self, Verdict};
 
 /// A draining link publishes nothing in this last part of its time, so that all confirms arrive.
 pub(super) const LAST_CONFIRMS_MILLIS: u64 = 500;
+/// The pause before a link reads a message again that it could not forward.
+const RESTART_MILLIS: u64 = 60_000;
 
 /// The result of a message from [`Link::next_to_move`], with its sequence number.
 #[derive(Debug)]
@@ -91,10 +93,8 @@ impl Link {
                 Some(_) if self.discards => {}
                 Some(SourceEvent::Delivered(delivery)) => self.handle_delivery(delivery, cx)?,
                 Some(SourceEvent::Unreadable(cause)) => {
-                    self.discards = true;
-                    self.halt = Some(format!(
-                        "cannot forward a message: {cause}; remove it, and then restart the link"
-                    ));
+                    let cause = format!("cannot forward a message: {cause}; remove it");
+                    self.halt_at_message(&cause, cx);
                 }
                 Some(SourceEvent::SuspectedStream) => {
                     self.discards = true;
@@ -103,12 +103,12 @@ impl Link {
                     self.halt = Some(text.to_owned());
                 }
                 Some(SourceEvent::Oversized(bytes)) => {
-                    self.discards = true;
-                    self.halt = Some(format!(
+                    let cause = format!(
                         "a message of {bytes} bytes exceeds this node's max_message_size of {}; \
-                         raise that limit or remove the message, and then restart the link",
+                         raise that limit or remove the message",
                         self.facts.message_bytes_max
-                    ));
+                    );
+                    self.halt_at_message(&cause, cx);
                 }
             }
         }
@@ -126,6 +126,24 @@ impl Link {
             }
         }
         Ok(())
+    }
+
+    /// Ends the link at a message that it cannot forward. The link restarts by itself only if that
+    /// cannot use up a delivery limit, which would drop the message.
+    fn halt_at_message(&mut self, cause: &str, cx: &mut Context<'_>) {
+        let uri = self.source.as_ref().map(Source::uri);
+        let is_internal = uri.is_some_and(|it| it.address.is_none() && it.user.is_none());
+        // Each run of a shovel counts towards its end from the beginning.
+        let has_end = self.limit.is_some() || self.complete_at.is_some();
+        let may_restart = (is_internal || self.cursor.is_some())
+            && !has_end
+            && self.facts.job.reconnect_seconds().is_some();
+        self.discards = true;
+        self.restart_at = may_restart.then(|| cx.after(RESTART_MILLIS));
+        self.halt = Some(match may_restart {
+            true => format!("{cause}; the link tries again every minute"),
+            false => format!("{cause}, and then restart the link"),
+        });
     }
 
     fn handle_delivery(&mut self, delivery: Delivery, cx: &mut Context<'_>) -> Result<(), Error> {

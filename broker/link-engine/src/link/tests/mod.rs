@@ -10,7 +10,7 @@ use warren_broker_model::definitions::{
 use warren_cluster_core::ids::ShardId;
 use warren_protocol::{FieldTable, FieldValue};
 
-use self::rig::{Rig, START_SECONDS};
+use self::rig::{MESSAGE_BYTES_MAX, Rig, START_SECONDS};
 use super::State;
 use crate::journal::{STREAM_LEAD, Stored};
 use crate::testing::put;
@@ -468,4 +468,49 @@ fn link_whose_state_another_node_has_written_finishes_without_overwriting_it() {
     rig.run_for(3000);
     assert!(rig.link().is_finished());
     assert_eq!(rig.state().map(|it| it.forwarded), Some(99));
+}
+
+#[test]
+fn ordered_shovel_consumes_only_after_the_source_has_closed_its_previous_connection() {
+    let mut rig = defined(shovel("src-queue", "from").with("dest-keep-order", true));
+    rig.source.is_locked = true;
+    rig.start();
+    rig.run_for(35_000);
+    rig.expect(State::Failed, "previous connection");
+    assert_eq!(rig.source.consumers.len(), 0);
+    rig.source.is_locked = false;
+    rig.run_for(1000);
+    rig.expect(State::Running, "");
+    assert_eq!(rig.source.consumers.len(), 1);
+}
+
+#[test]
+fn ordered_shovel_that_may_not_declare_its_lock_runs_with_a_note() {
+    let mut rig = defined(shovel("src-queue", "from").with("dest-keep-order", true));
+    rig.source.has_narrow_permissions = true;
+    rig.start();
+    rig.expect(State::Running, "");
+    assert!(rig.link().note().contains("can change the order"));
+}
+
+#[test]
+fn link_restarts_at_an_oversized_message_only_if_no_delivery_limit_counts_that() {
+    let queue = || shovel("src-queue", "from");
+    let local = || queue().with("src-uri", "amqp://");
+    for (keys, restarts) in [
+        (local(), true),
+        (stream_shovel("first"), true),
+        (queue(), false),
+        (local().with("src-delete-after", 5), false),
+    ] {
+        let mut rig = running(keys);
+        let body = vec![0; MESSAGE_BYTES_MAX + 1];
+        rig.source.deliver_body(Some(0), &body);
+        rig.run_for(50_000);
+        rig.expect(State::Failed, "max_message_size");
+        assert!(!rig.link().is_finished());
+        rig.run_for(15_000);
+        assert_eq!(rig.link().is_finished(), restarts);
+        assert_eq!(rig.source.acknowledged, 0);
+    }
 }

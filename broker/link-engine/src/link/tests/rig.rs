@@ -30,6 +30,7 @@ use crate::testing::{put, write};
 use crate::{Effect, End};
 
 const STEP_MILLIS: u64 = 10;
+pub(super) const MESSAGE_BYTES_MAX: usize = 2 << 20;
 /// The wall clock when a rig starts.
 pub(super) const START_SECONDS: u64 = 1_000_000;
 
@@ -46,6 +47,8 @@ pub(super) struct Peer {
     pub(super) refusal: Option<&'static str>,
     /// The user may declare only server-named queues, even passively.
     pub(super) has_narrow_permissions: bool,
+    /// Another connection has every exclusive queue that the link declares.
+    pub(super) is_locked: bool,
     /// The queues, each with its number of other consumers.
     pub(super) queues: BTreeMap<String, u32>,
     pub(super) ready_messages: u32,
@@ -205,6 +208,9 @@ impl Peer {
         if self.has_narrow_permissions && !name.starts_with("amq.gen") {
             return close_channel(403, "ACCESS_REFUSED", &mut self.output);
         }
+        if self.is_locked && declare.exclusive {
+            return close_channel(405, "RESOURCE_LOCKED", &mut self.output);
+        }
         self.passive_declares += u32::from(declare.passive);
         let missing = (!self.queues.contains_key(&name)).then_some("NOT_FOUND - no queue");
         if let Some(text) = self.refusal.or(missing).filter(|_| declare.passive) {
@@ -299,7 +305,7 @@ impl Rig {
         let job = spec.job.clone().expect("is valid");
         let environment = Environment {
             cluster_name: "home".to_owned(),
-            message_bytes_max: u64::MAX,
+            message_bytes_max: MESSAGE_BYTES_MAX as u64,
             inherited_offset: None,
         };
         let (topology, now) = (&self.topology, self.now());

@@ -82,7 +82,9 @@ impl Ledger {
 
     /// A message that has first arrived behind too many later ones, with their number.
     pub(super) fn first_overtaken(&self, scenario: &Scenario) -> Option<(u32, usize)> {
-        if self.has_two_consumers || (self.has_source_fault && !scenario.is_stream()) {
+        let is_disturbed =
+            self.has_two_consumers || (self.has_source_fault && !scenario.is_stream());
+        if is_disturbed && !scenario.is_locked() {
             return None;
         }
         // A stop frees the places of the messages that have passed a refused one.

@@ -147,6 +147,11 @@ impl Scenario {
         matches!(self.source, Source::Stream(_))
     }
 
+    /// Whether the shovel's lock keeps the order after a failure of its source connection.
+    pub(super) fn is_locked(&self) -> bool {
+        self.keeps_order && !self.uses_amqp10[0] && !self.is_stream()
+    }
+
     pub(super) fn shovel_name(&self) -> &'static str {
         if self.is_migration {
             "migrate:from"
