@@ -279,8 +279,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     /// Phase 1: reads the clocks and runs the timers. Returns the time that the step uses, which is
     /// corrected if this node's wall clock is wrong (rule 12).
     fn advance_time(&mut self, now: Now, outputs: &mut Outputs<M::Effect, T>) -> Now {
-        let is_alone = self.rows[DEFINITIONS].consensus().is_alone();
-        let now = self.clock.read(now, is_alone);
+        let now = self.read_clock(now);
         self.invalidate_leases_after_pause(now.mono);
         if self.paused_after() <= now.mono {
             self.store.log.process_resumed(now.mono);

@@ -10,6 +10,8 @@
 //! Invariants:
 //! - A clock jump is accepted only after another node's clock confirms it. A single-node cluster
 //!   accepts it after `ALONE_MILLIS`.
+//! - After a start, a node that needs other voters trusts its clock only once it has compared it
+//!   with theirs. Until then, it uses the earliest time that the log does not contradict.
 //! - A clock counts as wrong only if at least two peers disagree with it, because one peer cannot
 //!   tell which clock is right.
 //! - Delayed messages make a peer's clock seem behind. That counts only after a round trip has
@@ -18,7 +20,7 @@
 
 use std::collections::BTreeMap;
 
-use super::Lane;
+use super::{DEFINITIONS, Lane};
 use crate::broken;
 use crate::ids::{Instant, NodeId, Now, Time};
 use crate::machine::Machine;
@@ -55,6 +57,10 @@ pub(super) struct WallClock {
     /// By how many milliseconds the median of all clocks is ahead of this node's clock. It is
     /// `None` while too few peers are known.
     behind: Option<i64>,
+    /// Since the start, another clock has agreed with this one, or a median has been known.
+    is_confirmed: bool,
+    /// Until then: a lower bound of the true time, from the entries of shard 0.
+    floor: Option<Now>,
     /// When the wall clock last jumped.
     jumped_at: Instant,
     /// This node may have been paused during or since the last step, for longer than its monotonic
@@ -220,6 +226,43 @@ impl WallClock {
         apart.is_some_and(|apart| apart > SKEW_MILLIS_MAX)
     }
 
+    /// Records the time of an applied entry, if this node needs other voters to lead. Otherwise it
+    /// may never hear another clock, and has to trust its own.
+    fn note_entry(&mut self, entry: Option<Time>, now: Instant) {
+        let known = self.floor.map(|it| (it, extrapolate(it, now)));
+        self.floor = entry.map(|wall| match known {
+            Some((floor, extrapolated)) if wall <= extrapolated => floor,
+            _ => Now { mono: now, wall },
+        });
+    }
+
+    /// The time to use while no other clock has confirmed this one. It prefers the earlier of two
+    /// clocks, because entry time never returns from a time that was ahead.
+    fn cautious_time(&self, now: Now, floor: Now) -> Time {
+        let floor = extrapolate(floor, now.mono);
+        let Some(peer) = self.peers.values().max_by_key(|it| it.millis()) else {
+            return now.wall.min(floor);
+        };
+        let theirs = Time(now.wall.0.saturating_add_signed(peer.millis()));
+        let is_contradicted = |time| is_behind(difference(time, floor));
+        if is_contradicted(now.wall) {
+            now.wall.max(theirs)
+        } else if is_contradicted(theirs) && !peer.is_uncertain() {
+            now.wall
+        } else {
+            now.wall.min(theirs.max(floor))
+        }
+    }
+
+    /// The time for a forced recovery. No peer may be left to confirm this node's clock, and the
+    /// lost replicas may have run for long after its last entry.
+    pub(super) fn for_recovery(&self, now: Now) -> Now {
+        match self.is_confirmed {
+            true => now,
+            false => self.raw.filter(|it| it.wall > now.wall).unwrap_or(now),
+        }
+    }
+
     /// Returns the time that a step should use. `now` is the uncorrected time, and `alone` is true
     /// in a single-node cluster.
     pub(super) fn read(&mut self, now: Now, alone: bool) -> Now {
@@ -245,10 +288,13 @@ impl WallClock {
         if alone || (agreed && skew.is_none()) {
             self.last_trusted = None;
         }
-        let wall = match (skew, self.last_trusted) {
-            (Some(skew), _) => Time(now.wall.0.saturating_add_signed(-skew)),
-            (None, Some(then)) => extrapolate(then, now.mono),
-            (None, None) => now.wall,
+        self.is_confirmed |= agreed;
+        let floor = self.floor.filter(|_| !self.is_confirmed);
+        let wall = match (skew, floor, self.last_trusted) {
+            (Some(skew), ..) => Time(now.wall.0.saturating_add_signed(-skew)),
+            (None, Some(floor), _) => self.cautious_time(now, floor),
+            (None, None, Some(then)) => extrapolate(then, now.mono),
+            (None, None, None) => now.wall,
         };
         self.corrected = Now { wall, ..now };
         if skew.is_some() {
@@ -260,6 +306,19 @@ impl WallClock {
 }
 
 impl<M: Machine, T: Copy> Lane<M, T> {
+    /// Returns the time that a step should use, given the uncorrected time.
+    #[inline]
+    pub(super) fn read_clock(&mut self, now: Now) -> Now {
+        let definitions = &self.rows[DEFINITIONS];
+        let is_alone = definitions.consensus().is_alone();
+        if !self.clock.is_confirmed {
+            let has_other_voters = !is_alone && definitions.consensus().members().voters.len() > 1;
+            let entry = has_other_voters.then(|| definitions.applied_time());
+            self.clock.note_entry(entry, now.mono);
+        }
+        self.clock.read(now, is_alone)
+    }
+
     /// Reports that the machine was suspended since the last step.
     pub fn note_suspend(&mut self) {
         self.clock.note_pause();
@@ -505,6 +564,24 @@ mod tests {
             now.wall.0 += 1_000;
         }
         assert_eq!(clock.read(now, true), now);
+    }
+
+    #[test]
+    fn starting_node_with_one_peer_uses_the_earliest_clock_that_its_log_allows() {
+        const HOUR: i64 = 3_600_000;
+        let time = |offset: i64| Time(1_700_000_000_000_u64.saturating_add_signed(offset));
+        let at = |offset| Now {
+            mono: Instant(0),
+            wall: time(offset),
+        };
+        for (own, peer) in [(HOUR, 0), (-HOUR, 0), (0, HOUR), (0, -HOUR)] {
+            let mut clock = WallClock::default();
+            clock.note_entry(Some(time(-10_000)), Instant(0));
+            assert!(clock.read(at(own), false).wall <= time(-10_000));
+            assert_eq!(clock.for_recovery(clock.corrected), at(own));
+            clock.note_reading(NodeId(2), at(peer), Instant(0));
+            assert_eq!(clock.read(at(own), false), at(0), "{own} {peer}");
+        }
     }
 
     #[test]

@@ -14,6 +14,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         if self.installs.is_active(shard) || self.removals.replica(shard).is_some() {
             return Ok(());
         }
+        let now = self.clock.for_recovery(now);
         self.installs.forget_deferred(shard);
         self.prepare_recovery(shard, recovery.may_start_empty, now)
             .map_err(|cause| Error::Consensus { shard, cause })?;

@@ -212,8 +212,8 @@ impl Cluster {
         }
     }
 
-    /// Sets a host's wall clock wrong, until the fault ends or the node restarts. Only one clock is
-    /// wrong at a time, because the nodes could not otherwise tell which clocks are correct.
+    /// Sets a host's wall clock wrong, until the fault ends, even across a restart. Only one clock
+    /// is wrong at a time, because the nodes could not otherwise tell which clocks are correct.
     fn set_wrong_clock(&mut self, at: usize) {
         let still = self.hosts[at].paused_until > self.now;
         if still || self.clock_doubted_until > self.now {
@@ -557,6 +557,11 @@ impl Cluster {
 
     /// Starts a node from the contents of its disk.
     pub(super) fn start(&mut self, at: usize) {
+        // A node without other voters cannot tell a wrong clock from its own downtime.
+        let others = self.nodes().map(|it| it.directory().members().count());
+        if others.min().is_none_or(|members| members < 3) {
+            self.hosts[at].correct_clock();
+        }
         let host = &mut self.hosts[at];
         match host.start() {
             Ok(()) => {

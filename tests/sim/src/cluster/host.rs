@@ -115,7 +115,6 @@ impl Host {
     /// Starts the node from the contents of its disk.
     pub(super) fn start(&mut self) -> Result<(), lane::Error> {
         self.incarnation += 1;
-        self.correct_clock();
         self.driver = placement_driver();
         self.disk.set_bytes_limit(self.disk_bytes);
         self.disk.set_stalled(false);

@@ -1,6 +1,7 @@
 //! Tests that acknowledged batches survive on all nodes, once and in order, despite partitions,
 //! power failures and a network that drops, delays, duplicates and reorders messages.
 
+mod clocks;
 mod disks;
 mod unsteady;
 
