@@ -181,6 +181,15 @@ pub enum Progress {
     SenderFailed,
 }
 
+/// Messages from another node that this node's unlogged queues have not stored.
+#[derive(Debug)]
+pub struct Gap {
+    pub router: NodeId,
+    pub copies: Vec<Copies>,
+    /// This node has refused them. Otherwise the router has dropped them while this node was down.
+    pub is_refused: bool,
+}
+
 /// The results of a lane's step.
 ///
 /// The driver must handle `changes` first, because the results in `committed` and the effects of
@@ -211,6 +220,8 @@ pub struct Outputs<E, T> {
     pub outcomes: Vec<(T, Outcome)>,
     /// The batches whose outcomes the driver has to decide. They do not appear in `outcomes`.
     pub remote_batches: Vec<RemoteBatch<T>>,
+    /// The driver must handle these before `effects`, which may deliver later messages.
+    pub gaps: Vec<Gap>,
     /// The effects of the state machines for this node, in order per shard.
     pub effects: Vec<E>,
     /// Leaders may have requeued messages that they delivered to this node before this step.
@@ -250,6 +261,7 @@ impl<E, T> Default for Outputs<E, T> {
             caught_up: Vec::new(),
             outcomes: Vec::new(),
             remote_batches: Vec::new(),
+            gaps: Vec::new(),
             effects: Vec::new(),
             deliveries_requeued: false,
             roles: Vec::new(),
@@ -277,6 +289,7 @@ impl<E, T> Outputs<E, T> {
             && self.caught_up.is_empty()
             && self.outcomes.is_empty()
             && self.remote_batches.is_empty()
+            && self.gaps.is_empty()
             && self.effects.is_empty()
             && !self.deliveries_requeued
             && self.roles.is_empty()
@@ -302,6 +315,7 @@ impl<E, T> Outputs<E, T> {
         self.caught_up.clear();
         self.outcomes.clear();
         self.remote_batches.clear();
+        self.gaps.clear();
         self.effects.clear();
         self.deliveries_requeued = false;
         self.roles.clear();

@@ -396,6 +396,16 @@ pub trait Machine {
         Vec::new()
     }
 
+    /// A batch which tells another node that these of its unlogged queues have missed messages.
+    /// [`Self::copies`] returns the queues. The receiver refuses the batch instead of applying it.
+    fn gap_notice(_keys: &[u64]) -> Option<Batch> {
+        None
+    }
+
+    fn is_gap_notice(_payload: &[u8]) -> bool {
+        false
+    }
+
     /// Whether the batch has only messages, and this machine has all their queues.
     fn has_queues_of(&self, _payload: &[u8]) -> bool {
         false

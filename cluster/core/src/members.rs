@@ -75,6 +75,9 @@ pub const STEADINESS_SINCE: u32 = 5;
 /// version of the definitions immediately only to their senders.
 pub const GROUP_COMMIT_SINCE: u32 = 5;
 
+/// The first cluster version whose nodes recognise a [`crate::machine::Machine::gap_notice`].
+pub const GAP_NOTICES_SINCE: u32 = 6;
+
 /// Row kinds from this one upwards belong to the cluster.
 pub const KINDS_FIRST: u8 = 240;
 /// The cluster version that this build bootstraps, and the newest that it supports.

@@ -488,8 +488,8 @@ impl Cluster {
         if node.take_clearing() {
             self.checker.transient_exchanges_deleted();
         }
-        if let Some(heard) = node.take_cleared() {
-            self.see_cleared(at, &heard);
+        if let Some(members) = node.take_cleared() {
+            self.see_cleared(at, &members);
         }
         for envelope in &mail {
             self.check_claims(id, envelope);
@@ -518,8 +518,8 @@ impl Cluster {
     }
 
     /// Checks a startup that has deleted the transient exchanges. This is correct only if none of
-    /// the nodes in `heard` was serving the whole time.
-    fn see_cleared(&mut self, at: usize, heard: &[NodeId]) {
+    /// the other `members` was serving the whole time.
+    fn see_cleared(&mut self, at: usize, members: &[NodeId]) {
         self.checker.transient_exchanges_deleted();
         let (id, began) = match &self.hosts[at].node {
             Some(node) => (node.id(), node.began()),
@@ -527,7 +527,7 @@ impl Cluster {
         };
         let others = self.hosts.iter().filter_map(|host| host.node.as_ref());
         let serves = |node: &Node| {
-            heard.contains(&node.id()) && node.phase() == Phase::Serving && node.began() < began
+            members.contains(&node.id()) && node.phase() == Phase::Serving && node.began() < began
         };
         let others: Vec<_> = { others }.filter(|it| serves(it)).map(Node::id).collect();
         if !others.is_empty() {

@@ -69,6 +69,7 @@ impl Session {
             | Effect::RouteRequest(_)
             | Effect::CatchUp { .. }
             | Effect::DeadLetters { .. }
+            | Effect::StoredInHistory { .. }
             | Effect::Copies { .. } => {}
         }
     }

@@ -4,6 +4,7 @@
 //! broker are read.
 
 mod first_death;
+mod histories;
 mod router;
 
 use std::collections::BTreeMap;
@@ -30,6 +31,7 @@ use crate::topology::route::for_each_extra_key;
 use crate::topology::{Destination, Queue, RouteBuffer, Topology, Vhost};
 use first_death::{FirstDeath, SHORT_HEADS_SINCE};
 
+pub use histories::copies_for_new_bindings;
 pub use router::Router;
 
 /// An unlogged shard restarts its sequence numbers with the process. The bits of a dead letter's
@@ -121,20 +123,22 @@ struct Notes {
     dropped: u32,
     /// The head and the queues are the same for any first death with this routing key.
     is_repeatable: bool,
+    /// The queues of the recent-history exchanges on the route.
+    histories: Vec<Destination>,
 }
 
 fn find(topology: &Topology, dead: &DeadMessage, notes: &mut Notes) -> Option<Found> {
     let queue = topology.queue(dead.queue)?;
     let vhost = topology.vhost(&queue.vhost)?;
     if let Some((own, exchange)) = queue.exchange() {
-        return find_passed(topology, vhost, (own, exchange), dead);
+        return find_passed(topology, vhost, (own, exchange), dead, notes);
     }
     if queue.is_holding() {
         return find_held(vhost, dead, &mut notes.dropped);
     }
     let parts = MessageParts::decode(&dead.message)?;
     if let Some(store) = queue.mqtt_store() {
-        let found = find_published(topology, (vhost, store), dead, &parts);
+        let found = find_published(topology, (vhost, store), (dead, &parts), notes);
         let is_kept = MqttPart::decode(parts.native).is_some_and(|it| it.retain);
         notes.dropped = u32::from(!is_kept && found.as_ref().is_none_or(|it| it.1.is_empty()));
         return found;
@@ -143,7 +147,7 @@ fn find(topology: &Topology, dead: &DeadMessage, notes: &mut Notes) -> Option<Fo
     // The first target that has a route applies. A newer one may follow the original one.
     let mut found = dead.targets.iter().filter_map(|target| {
         if !is_first {
-            return find_by(vhost, queue, target, (dead, &parts), &mut notes.dropped);
+            return find_by(vhost, queue, target, (dead, &parts), notes);
         }
         let death = FirstDeath {
             reason: dead.reason,
@@ -177,6 +181,7 @@ fn find_first(
             .ok()?;
     }
     notes.is_repeatable = is_by_key && is_short;
+    notes.histories.extend_from_slice(buffer.histories());
     let head = match is_short {
         true => death.short_head(),
         false => encoded_head(&death.letter(parts, &mut properties)),
@@ -195,7 +200,7 @@ fn find_by(
     queue: &Queue,
     target: &DeadLetterTarget,
     (dead, parts): (&DeadMessage, &MessageParts<'_>),
-    dropped: &mut u32,
+    notes: &mut Notes,
 ) -> Option<Found> {
     let exchange = vhost.exchange(&target.exchange)?;
     let keeps_bcc = target.routing_key.is_none() && message::hides_bcc(parts.properties);
@@ -216,10 +221,11 @@ fn find_by(
     vhost
         .route(exchange, routing_key, routed, &mut buffer)
         .ok()?;
+    notes.histories.extend_from_slice(buffer.histories());
     let cycle = cycle(vhost, &headers);
     let to = buffer.destinations().iter().filter(|to| {
         let is_cycle = cycle.contains(&to.queue);
-        *dropped += u32::from(is_cycle);
+        notes.dropped += u32::from(is_cycle);
         !is_cycle
     });
     let head = MessageParts {
@@ -237,6 +243,7 @@ fn find_passed(
     vhost: &Vhost,
     (own, exchange): (OwnQueue, &[u8]),
     dead: &DeadMessage,
+    notes: &mut Notes,
 ) -> Option<Found> {
     let exchange = vhost.exchange(exchange)?;
     let parts = MessageParts::decode(&dead.message)?;
@@ -258,6 +265,7 @@ fn find_passed(
     vhost
         .route_on(exchange, parts.routing_key, routed, &mut buffer)
         .ok()?;
+    notes.histories.extend_from_slice(buffer.histories());
     if !message::hides_bcc(&properties) && headers.remove(BCC).is_some() {
         properties = with_headers(Properties::from_raw(parts.properties), &headers);
     }
@@ -280,8 +288,8 @@ fn find_passed(
 fn find_published(
     topology: &Topology,
     (vhost, store): (&Vhost, StoreName),
-    dead: &DeadMessage,
-    parts: &MessageParts<'_>,
+    (dead, parts): (&DeadMessage, &MessageParts<'_>),
+    notes: &mut Notes,
 ) -> Option<Found> {
     let published = Properties::from_raw(parts.properties);
     let mut properties = super::wills::authorize(topology, vhost, parts)?;
@@ -300,6 +308,7 @@ fn find_published(
         vhost
             .route(exchange, parts.routing_key, published, &mut buffer)
             .ok()?;
+        notes.histories.extend_from_slice(buffer.histories());
         let found = buffer.destinations();
         if store == StoreName::Retained && native::is_restored(parts.native) {
             // Other queues have had this message when it was published.
@@ -483,10 +492,11 @@ fn message_of<'a>(
     buffer: &'a mut Vec<u8>,
 ) -> Option<MessageParts<'a>> {
     let dead = MessageParts::decode(&letter.message)?;
-    if let Some(death) = FirstDeath::decode(&letter.head) {
+    let (_, head) = histories::split(&letter.head)?;
+    if let Some(death) = FirstDeath::decode(head) {
         return Some(death.letter(&dead, buffer));
     }
-    let head = MessageParts::decode(&letter.head)?;
+    let head = MessageParts::decode(head)?;
     let properties = match without_hold(Properties::from_raw(head.properties), &letter.queues) {
         Some(others) => {
             *buffer = others;

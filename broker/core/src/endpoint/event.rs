@@ -11,10 +11,11 @@ use warren_cluster_core::rows::{Change, Committed, Version};
 use crate::auth::LoginError;
 use crate::auth::external::Decision;
 use crate::auth::identity::Identity;
-use crate::definitions::{UserKey, VhostKey, kind};
+use crate::definitions::{UserKey, UserRow, VhostKey, kind};
 use crate::dispatch::reply_address::ReplyAddress;
 use crate::ids::Token;
 use crate::shard::effect::{Delivered, Effect};
+use crate::topology::Topology;
 
 /// The text of [`Event::Close`] when the node stops.
 pub const STOP_TEXT: &str = "broker forced connection closure with reason 'shutdown'";
@@ -84,13 +85,18 @@ pub struct Deletion {
 }
 
 impl Deletion {
-    /// The deletion that a change represents, if any.
+    /// The deletion that a change represents, if any. A checkpoint shows a deleted and recreated
+    /// user only as a new generation, which differs from that in the topology `before`.
     #[must_use]
-    pub fn of(change: &Change) -> Option<Self> {
-        if change.value.is_some() {
-            return None;
-        }
+    pub fn of(change: &Change, before: &Topology) -> Option<Self> {
         let key = &change.row.key;
+        if let Some(value) = &change.value {
+            let user = (change.row.kind == kind::USER).then(|| UserKey::decode(key))?;
+            let known = before.user(user.ok()?.name)?;
+            if UserRow::decode(value).ok()?.generation == known.row.generation {
+                return None;
+            }
+        }
         let (name, is_vhost) = match change.row.kind {
             kind::VHOST => (VhostKey::decode(key).ok()?.name, true),
             kind::USER => (UserKey::decode(key).ok()?.name, false),

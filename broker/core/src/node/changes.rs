@@ -134,7 +134,8 @@ fn publish(
     shadowed_queues::end(driver, &next, follow_ups);
     // The node may not have started its next incarnation yet.
     let is_ended = next.has_ended(driver.home());
-    install(driver, next, replicated().filter(|_| !is_first));
+    let before = driver.topology();
+    install(driver, (&before, next), replicated().filter(|_| !is_first));
     if !is_first {
         schedule_option_updates(driver, replicated());
         schedule_permission_checks(driver, replicated());
@@ -144,7 +145,7 @@ fn publish(
         clean_up_ownerless(driver, store, changes, is_ended);
     }
     replicated().for_each(|change| row_gaps::apply(driver, change, follow_ups));
-    for deletion in replicated().filter_map(Deletion::of) {
+    for deletion in replicated().filter_map(|it| Deletion::of(it, &before)) {
         driver.note(NodeTask::CloseSessions(deletion));
     }
     // The task reads the topology, so the topology is installed first.
@@ -167,12 +168,10 @@ pub(super) fn report_unreadable(
 /// Installs the topology, and counts the open connections if one of the changes adds a limit.
 fn install<'a>(
     driver: &mut impl Driver,
-    next: Topology,
+    (before, next): (&Topology, Topology),
     mut changes: impl Iterator<Item = &'a Change>,
 ) {
-    let before = std::cell::OnceCell::new();
-    let adds_limit = changes
-        .any(|it| limits::is_added_by(it, || before.get_or_init(|| driver.topology()), &next));
+    let adds_limit = changes.any(|it| limits::is_added_by(it, || before, &next));
     driver.set_topology(next);
     if adds_limit {
         driver.note(NodeTask::CountConnections);

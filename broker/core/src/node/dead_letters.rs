@@ -12,7 +12,7 @@ use crate::dispatch::dead_letters;
 use crate::dispatch::work::Ticket;
 use crate::event_exchange;
 use crate::ids::SessionId;
-use crate::shard::effect::{DeadMessage, Effect};
+use crate::shard::effect::{DeadMessage, Effect, OutgoingDeadLetter};
 use crate::shard::input;
 use crate::topology::Topology;
 
@@ -115,8 +115,13 @@ impl<'a> DeadLetterBatches<'a> {
                 messages,
             } => {
                 let batches = dead_letters::copies(&driver.topology(), queue, &to, &messages);
-                self.propose(from, batch, batches);
+                self.propose_copies((from, batch), messages.len(), batches);
             }
+            Effect::StoredInHistory {
+                from,
+                batch,
+                letters,
+            } => self.copy_to_new_bindings(driver, (from, batch), &letters),
             Effect::RouteRequest(dead) => {
                 let input = self.route(driver, &dead);
                 self.send_to_shard(dead.shard, input);
@@ -154,7 +159,7 @@ impl<'a> DeadLetterBatches<'a> {
                         driver.first_incarnation(),
                         when_full,
                     );
-                    self.propose(from, batch, vec![(to, commands)]);
+                    self.propose(ticket(from, batch), vec![(to, commands)]);
                 }
             }
             other => return Some(other),
@@ -187,18 +192,48 @@ impl<'a> DeadLetterBatches<'a> {
         self.send_to_shard(from, input::Input::Forwarded { batch, stored });
     }
 
-    /// Proposes batches to their shards. The shard `from` gets the outcome of the last one.
-    fn propose(&mut self, from: ShardId, number: u32, mut batches: dead_letters::Copies) {
-        let Some((shard, batch)) = batches.pop() else {
-            return self.succeed(from, number);
+    /// Stale definitions may lack a new binding. The shard then sends the dead letters again, and
+    /// their target drops them as duplicates.
+    fn copy_to_new_bindings(
+        &mut self,
+        driver: &impl Driver,
+        (from, batch): (ShardId, u32),
+        letters: &[OutgoingDeadLetter],
+    ) {
+        let Some(topology) = fresh(&mut self.topology, driver) else {
+            let stored = false;
+            return self.send_to_shard(from, input::Input::Forwarded { batch, stored });
         };
-        self.follow_ups.extend(unawaited(batches));
-        let ticket = ticket(from, number);
-        self.follow_ups.push_back(Input::Propose {
+        let (messages, copies) = dead_letters::copies_for_new_bindings(topology, letters);
+        self.propose_copies((from, batch), messages, copies);
+    }
+
+    /// Proposes the copies of this many messages. The shard `from` waits for all of them.
+    fn propose_copies(
+        &mut self,
+        (from, batch): (ShardId, u32),
+        messages: usize,
+        copies: dead_letters::Copies,
+    ) {
+        if copies.is_empty() {
+            return self.succeed(from, batch);
+        }
+        let copying = input::Input::Copying {
+            batch,
+            parts: copies.len() as u32,
+            messages: messages as u32,
+        };
+        self.send_to_shard(from, copying);
+        self.propose(ticket(from, batch), copies);
+    }
+
+    fn propose(&mut self, ticket: Ticket, batches: dead_letters::Copies) {
+        let proposals = batches.into_iter().map(|(shard, batch)| Input::Propose {
             shard,
             batch,
             ticket,
         });
+        self.follow_ups.extend(proposals);
     }
 
     fn send_to_shard(&mut self, shard: ShardId, input: input::Input) {

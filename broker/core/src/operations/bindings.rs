@@ -4,11 +4,15 @@
 //! since that was observed. A bind therefore rewrites the exchange's row once all nodes know the
 //! binding. A concurrent delete based on the old row then fails, and any node that sees the new row
 //! also sees the binding.
+//!
+//! A binding to a recent-history exchange is written together with a marker, which is deleted after
+//! the replay. Any bind that finds the marker requests the replay, and waits for it.
 
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use warren_cluster_core::rows::{Precondition, Transaction, Version, Write};
+use bytes::Bytes;
+use warren_cluster_core::rows::{Precondition, RowKey, Transaction, Version, Write};
 use warren_protocol::ReplyCode;
 
 use super::removal::Removal;
@@ -17,7 +21,8 @@ use crate::auth::access::{self, Access, Resource};
 use crate::auth::need::Need;
 use crate::definitions::changes::BindingEnd;
 use crate::definitions::{
-    Bind, BindingKey, DestinationKind, ExchangeKind, OwnQueue, QueueKind, RowStore, changes,
+    Bind, BindingKey, DestinationKind, ExchangeKind, OwnQueue, PENDING_REPLAYS_SINCE, QueueKind,
+    RowStore, changes, kind,
 };
 use crate::dispatch::reply_address::is_reply_address;
 use crate::exception::Exception;
@@ -46,6 +51,21 @@ struct Ends<'a> {
 enum Destination<'a> {
     Queue(&'a Queue),
     Exchange(&'a Exchange),
+}
+
+/// The row that marks a binding's replay as pending.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct Marker {
+    store: RowStore,
+    row: RowKey,
+    version: Version,
+}
+
+fn marker_of(binding: &RowKey) -> RowKey {
+    RowKey {
+        kind: kind::PENDING_REPLAY,
+        key: binding.key.clone(),
+    }
 }
 
 impl Ends<'_> {
@@ -88,25 +108,34 @@ impl Step<'_, '_> {
         let vhost = self.vhost()?;
         let row = self.binding_key(bind, &names).encode();
         let is_auto_delete = ends.source.row.auto_delete;
+        let topology = self.context.topology;
+        let has_history = ends.source.row.own_queue() == Some(OwnQueue::Remembers);
         if let Some(binding) = vhost.binding(&row) {
             // The earlier bind that created this binding may not have rewritten the source's row
             // yet.
             let must_keep = is_auto_delete && ends.source.version < binding.version;
             let complete_at = ends.complete_at(binding.version);
-            if !must_keep {
+            let must_recall = has_history && topology.pending_replay(binding.store, &row).is_some();
+            if !must_keep && !must_recall {
                 return Ok(self.found(complete_at, Answer::Done));
             }
-            let stage = match self.awaits(complete_at) {
-                true => Some(Stage::Binding),
-                false => self.keep_source(bind),
+            let stage = match (self.awaits(complete_at), must_keep) {
+                (true, true) => Some(Stage::Binding),
+                (true, false) => Some(Stage::Writing(Answer::Done)),
+                (false, true) => self.keep_source(bind),
+                (false, false) => self.recall(bind),
             };
             return Ok(stage.map_or(Next::Done(Answer::Done), Next::Wait));
         }
         let (store, preconditions) = ends.preconditions(vhost);
-        let writes = vec![Write::Put {
-            row,
-            value: BindingKey::value(),
-        }];
+        let is_marked = has_history && topology.cluster_version() >= PENDING_REPLAYS_SINCE;
+        let marker = is_marked.then(|| Write::Put {
+            row: marker_of(&row),
+            value: Bytes::new(),
+        });
+        let value = BindingKey::value();
+        let mut writes = vec![Write::Put { row, value }];
+        writes.extend(marker);
         let transaction = Transaction {
             preconditions,
             writes,
@@ -136,16 +165,31 @@ impl Step<'_, '_> {
         let (OwnQueue::Remembers, _) = history.exchange()? else {
             return None;
         };
-        let name = strip_line_breaks(&bind.destination);
+        let topology = self.context.topology;
+        let names = Names {
+            source: strip_line_breaks(&bind.source),
+            destination: strip_line_breaks(&bind.destination),
+        };
+        let row = self.binding_key(bind, &names).encode();
+        let binding = vhost.binding(&row);
+        let binding = binding.filter(|_| topology.cluster_version() >= PENDING_REPLAYS_SINCE);
+        let marker = binding.as_ref().and_then(|binding| {
+            Some(Marker {
+                version: topology.pending_replay(binding.store, &row)?,
+                store: binding.store,
+                row: marker_of(&row),
+            })
+        });
         let has_id = bind.destination_kind == DestinationKind::Queue
-            && self.context.topology.cluster_version() >= RECIPIENT_IDS_SINCE;
+            && topology.cluster_version() >= RECIPIENT_IDS_SINCE;
         let to = Recipient {
             kind: bind.destination_kind,
             queue: match has_id {
-                true => Some(vhost.queue(&name)?.id()),
+                true => Some(vhost.queue(&names.destination)?.id()),
                 false => None,
             },
-            name: name.into_owned().into(),
+            name: names.destination.into_owned().into(),
+            binding: binding.map(|it| it.version),
         };
         let recall = Input::Recall {
             queue: history.id(),
@@ -154,7 +198,27 @@ impl Step<'_, '_> {
             token: self.token,
         };
         self.work.request(history.row.shard, recall);
-        Some(Stage::Recalling)
+        Some(Stage::Recalling(marker))
+    }
+
+    /// Deletes the marker of a finished replay. The bind waits for that, so that repeating it does
+    /// not repeat the replay at another leader.
+    pub(super) fn recalled(&mut self, marker: Option<Marker>) -> Next {
+        let Some(Marker {
+            store,
+            row,
+            version,
+        }) = marker
+        else {
+            return Next::Done(Answer::Done);
+        };
+        let transaction = Transaction {
+            preconditions: vec![Precondition::Unchanged(row.clone(), version)],
+            writes: vec![Write::Delete { row }],
+        };
+        self.work
+            .transact(store.shard(), transaction, Some(self.token));
+        Next::Wait(Stage::Propagating(Ok(Answer::Done)))
     }
 
     /// Succeeds if the binding does not exist, even if its source or destination is missing.

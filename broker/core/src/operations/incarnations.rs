@@ -14,7 +14,7 @@ use warren_cluster_core::rows::{Change, Precondition, RowKey, Transaction, Write
 
 use super::removal::Removal;
 use crate::definitions::{
-    IncarnationRow, NodeIncarnation, QueueKey, RowStore, StoreBatches, Tombstone, kind,
+    IncarnationRow, NodeIncarnation, QueueKey, QueueRow, RowStore, StoreBatches, Tombstone, kind,
 };
 use crate::shard::input::Input;
 use crate::topology::{Exchange, Queue, Topology};
@@ -25,8 +25,9 @@ const SWEPT_QUEUES_MAX: usize = 1024;
 
 /// Decides on a starting node whether the whole cluster was down. `incarnation` returns the
 /// incarnation that another node reports. A node whose incarnation is in the definitions has kept
-/// serving, and any other node is starting too. Returns `None` until a majority has reported,
-/// because a node that is partitioned from that majority is eventually fenced.
+/// serving, and any other node is starting too. Returns `None` until a majority has reported. A
+/// node that has not reported by then may be partitioned, and its clients may still need their
+/// bindings.
 #[must_use]
 pub fn was_cluster_down(
     topology: &Topology,
@@ -48,7 +49,7 @@ pub fn was_cluster_down(
             None => unknown = true,
         }
     }
-    (!unknown && 2 * (starting + 1) > others.len() + 1).then_some(true)
+    (!unknown && 2 * (starting + 1) > others.len() + 1).then_some(starting == others.len())
 }
 
 /// The incarnation before which this node found the whole cluster down. The finding does not apply
@@ -276,16 +277,21 @@ fn gather(removal: &mut Removal<'_>, gathered: &mut StoreBatches) {
 }
 
 /// Drops this node's unlogged queues whose replicated rows these changes delete. Shard 0 has
-/// already decided their deletion. `before` is the topology without the changes.
+/// already decided their deletion. `before` is the topology without the changes. A checkpoint shows
+/// no deletion if the name was declared again, but only a row with another id.
 #[must_use]
 pub fn dropped(before: &Topology, changes: &[Change]) -> Vec<(ShardId, Input)> {
-    let shard = ShardId::queues_of(before.home());
-    let deleted = changes.iter().filter(|it| it.value.is_none());
-    let queues = deleted.filter_map(|change| find(before, &change.row));
-    let own =
-        queues.filter(|queue| queue.store == RowStore::Replicated && queue.row.shard == shard);
-    let drop = |queue: Queue| (shard, Input::Drop { queue: queue.id() });
-    own.map(drop).collect()
+    let (shard, store) = (ShardId::queues_of(before.home()), RowStore::Replicated);
+    let ids = changes.iter().filter_map(|change| {
+        let queue = find(before, &change.row)?;
+        let is_rewritten = || {
+            let row = change.value.as_deref().map(QueueRow::decode);
+            row.is_some_and(|row| row.is_ok_and(|it| it.id(store, change.version) == queue.id()))
+        };
+        (queue.store == store && queue.row.shard == shard && !is_rewritten()).then(|| queue.id())
+    });
+    let ids = BTreeSet::from_iter(ids).into_iter();
+    ids.map(|queue| (shard, Input::Drop { queue })).collect()
 }
 
 fn find(topology: &Topology, row: &RowKey) -> Option<Queue> {

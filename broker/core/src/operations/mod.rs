@@ -119,7 +119,7 @@ enum Stage {
     /// A reply of the queue's leader, which becomes the operation's result.
     AwaitingLeader,
     /// The replay of a recent-history exchange to the new binding.
-    Recalling,
+    Recalling(Option<bindings::Marker>),
 }
 
 /// The successful result of a step.
@@ -212,7 +212,7 @@ impl Control {
                 Stage::Counting { .. }
                 | Stage::Closing { .. }
                 | Stage::AwaitingLeader
-                | Stage::Recalling,
+                | Stage::Recalling(_),
                 Response::Reply(reply),
             ) => self.replied(reply, context, work),
             (&Stage::Authorizing { random }, Response::Authorized(decision)) => {
@@ -355,7 +355,7 @@ impl Control {
             Stage::Counting { queue, name } => step.counted(*queue, name, &reply),
             Stage::Closing { queue } => step.closed(*queue, &self.operation, &reply),
             Stage::AwaitingLeader => step.answered(&self.operation, reply),
-            Stage::Recalling => Ok(Next::Done(Answer::Done)),
+            Stage::Recalling(marker) => Ok(step.recalled(marker.clone())),
             Stage::Authorizing { .. }
             | Stage::Writing(_)
             | Stage::Propagating(_)

@@ -109,6 +109,7 @@ pub fn add(
     }
     let mut row = UserRow {
         tags: checked_tags(tags)?,
+        generation: topology.new_user_generation(),
         ..UserRow::default()
     };
     secret.put_into(&mut row);
@@ -153,7 +154,12 @@ pub fn set_password(
     secret: &Secret,
     disconnect: bool,
 ) -> Result<Transaction, Refusal> {
-    let mut transaction = change(topology, name, |row| secret.put_into(row))?;
+    let mut transaction = change(topology, name, |row| {
+        secret.put_into(row);
+        if disconnect {
+            row.generation = topology.new_user_generation();
+        }
+    })?;
     if disconnect {
         if topology.cluster_version() < DISCONNECTS_SINCE {
             let text = "the password was not changed: closing the user's connections is not \

@@ -394,18 +394,7 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
     }
 
     fn is_of_session(input: &Input) -> bool {
-        !Self::is_local_read(input)
-            && !matches!(
-                input,
-                Input::Create { .. }
-                    | Input::Configure { .. }
-                    | Input::Drop { .. }
-                    | Input::Route { .. }
-                    | Input::PostponeRouting { .. }
-                    | Input::LookUp { .. }
-                    | Input::ReadHeads(_)
-                    | Input::Forwarded { .. }
-            )
+        !Self::is_local_read(input) && !input.is_of_node()
     }
 
     fn observes_batches(input: &Input) -> bool {
@@ -442,6 +431,7 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
             | Input::PostponeRouting { .. }
             | Input::LookUp { .. }
             | Input::ReadHeads(_)
+            | Input::Copying { .. }
             | Input::Forwarded { .. }
             | Input::Claim(_) => {}
             Input::Attach(attach) => {
@@ -567,6 +557,7 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
             | Effect::RouteRequest(_)
             | Effect::CatchUp { .. }
             | Effect::DeadLetters { .. }
+            | Effect::StoredInHistory { .. }
             | Effect::Copies { .. } => true,
         }
     }

@@ -6,6 +6,7 @@
 
 pub(crate) mod broadcast;
 pub(crate) mod copies;
+mod dead;
 pub(crate) mod id_runs;
 
 use std::collections::BTreeMap;
@@ -25,6 +26,8 @@ use super::backup::{self, BackupCommand};
 use super::command::id_runs::{CountedRuns, Runs, encode_counted, encode_runs};
 use super::queue::dead::DeathReason;
 use super::stream::command::{STREAM, StreamCommand};
+
+pub(crate) use dead::{encode_arrived, encode_mark_dead, encode_route, encode_withdraw};
 
 pub(super) const ENQUEUE: u8 = 1;
 const CREATE: u8 = 2;
@@ -49,9 +52,14 @@ const REJECT_NEXT_PUBLISH: u8 = 20;
 pub(super) const MQTT: u8 = 28;
 const ANNOTATE: u8 = 29;
 const SUPERSEDE: u8 = 30;
+const WITHDRAW: u8 = 34;
+/// The tag of a gap notice, which is never applied ([`copies::gap_notice`]).
+const GAP_NOTICE: u8 = 35;
 
 /// The first cluster version whose nodes can apply [`Command::Supersede`].
 pub(crate) const SUPERSEDE_SINCE: u32 = 6;
+/// The first cluster version whose nodes can apply [`DeadCommand::Withdraw`].
+pub(crate) const WITHDRAW_SINCE: u32 = 6;
 
 const TTL: u8 = 1;
 const DEAD_LETTER: u8 = 2;
@@ -284,6 +292,9 @@ pub enum DeadCommand<'a> {
     },
     /// Records that a target has stored all dead letters up to this number.
     Arrived { at: Target, upto: u64 },
+    /// Removes the routes of the messages that have a dead letter up to this number for a target,
+    /// because their bodies are corrupt. They are routed again after a repair.
+    Withdraw { at: Target, upto: u64 },
 }
 
 /// The destination queues of a dead message, grouped by target.
@@ -558,46 +569,6 @@ pub(crate) fn encode_reject_publish(out: &mut BytesMut, queue: QueueId, message:
     out.put_slice(message);
 }
 
-/// Appends a command that marks messages as dead. The runs must ascend, with gaps between them.
-pub(crate) fn encode_mark_dead(
-    out: &mut BytesMut,
-    queue: QueueId,
-    reason: DeathReason,
-    runs: &[(u64, u64)],
-) {
-    put_head(out, MARK_DEAD, queue);
-    out.put_u8(reason.code());
-    encode_runs(out, runs);
-}
-
-/// Appends the route of a dead message. `to` has the queues of each target.
-pub(crate) fn encode_route(
-    out: &mut BytesMut,
-    queue: QueueId,
-    message: MessageId,
-    head: &[u8],
-    to: &[(Target, Vec<QueueId>)],
-) {
-    put_head(out, ROUTE, queue);
-    out.put_u64_le(message.0);
-    out.put_u32_le(head.len() as u32);
-    out.put_slice(head);
-    out.put_u32_le(to.len() as u32);
-    for (target, queues) in to {
-        out.put_u32_le(target.shard.0);
-        target.encode_queues(queues, out);
-    }
-}
-
-pub(crate) fn encode_arrived(out: &mut BytesMut, at: Target, upto: u64) {
-    match at.limited {
-        Some(queue) => put_head(out, ARRIVED_AT_QUEUE, queue),
-        None => out.put_u8(ARRIVED),
-    }
-    out.put_u32_le(at.shard.0);
-    out.put_u64_le(upto);
-}
-
 fn put_head(out: &mut BytesMut, tag: u8, queue: QueueId) {
     out.put_u8(tag);
     out.put_u64_le(queue.0);
@@ -670,8 +641,8 @@ pub(crate) fn decode<'a>(reader: &mut Reader<'a>) -> Result<Command<'a>, Malform
             version: reader.u32()?,
         },
         BACKUP => Command::Backup(backup::decode(reader)?),
-        tag @ (MARK_DEAD | ROUTE | ARRIVED | ARRIVED_AT_QUEUE) => {
-            Command::Dead(decode_dead(tag, reader)?)
+        tag @ (MARK_DEAD | ROUTE | ARRIVED | ARRIVED_AT_QUEUE | WITHDRAW) => {
+            Command::Dead(dead::decode(tag, reader)?)
         }
         MQTT => Command::Mqtt(super::mqtt::wire::bytes(reader)?),
         STREAM => Command::Stream(StreamCommand::skip(reader)?),
@@ -686,38 +657,6 @@ fn decode_purge<'a>(reader: &mut Reader<'a>) -> Result<Command<'a>, Malformed> {
         end: MessageId(reader.u64()?),
         kept: Runs::decode(reader)?,
     }))
-}
-
-fn decode_dead<'a>(tag: u8, reader: &mut Reader<'a>) -> Result<DeadCommand<'a>, Malformed> {
-    Ok(match tag {
-        MARK_DEAD => DeadCommand::MarkDead {
-            queue: QueueId(reader.u64()?),
-            reason: {
-                let reason = DeathReason::from_code(reader.u8()?);
-                reason.ok_or_else(|| reader.malformed("unknown reason"))?
-            },
-            runs: Runs::decode(reader)?,
-        },
-        ROUTE => DeadCommand::Route {
-            queue: QueueId(reader.u64()?),
-            message: MessageId(reader.u64()?),
-            head: {
-                let len = reader.u32()? as usize;
-                reader.take(len)?
-            },
-            to: Targets::decode(reader)?,
-        },
-        _ => DeadCommand::Arrived {
-            at: Target {
-                limited: match tag {
-                    ARRIVED => None,
-                    _ => Some(QueueId(reader.u64()?)),
-                },
-                shard: ShardId(reader.u32()?),
-            },
-            upto: reader.u64()?,
-        },
-    })
 }
 
 // Inlined because it runs for each message.

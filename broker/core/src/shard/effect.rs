@@ -76,6 +76,8 @@ impl OutgoingDeadLetter {
     /// The start of a head that has only the facts of a first death (decision 0106). No message has
     /// this format number.
     pub(crate) const SHORT_HEAD: [u8; 4] = [0, 0, 0xff, 0xff];
+    /// The start of a head whose route includes a recent-history exchange (decision 0042).
+    pub(crate) const HISTORY_HEAD: [u8; 4] = [0, 0, 0xfe, 0xff];
 
     /// The approximate number of bytes that this head adds to the dead message.
     pub(crate) fn added_bytes(head: &[u8]) -> usize {
@@ -239,6 +241,13 @@ pub enum Effect {
         when_full: WhenFull,
         letters: Vec<OutgoingDeadLetter>,
     },
+    /// Asks the node to copy these stored dead letters to the bindings that recent-history
+    /// exchanges have gained since their routes. Answered by [`super::input::Input::Forwarded`].
+    StoredInHistory {
+        from: ShardId,
+        batch: u32,
+        letters: Vec<OutgoingDeadLetter>,
+    },
     /// Copies of a queue's messages, in order. Answered by [`super::input::Input::Forwarded`].
     Copies {
         from: ShardId,
@@ -296,6 +305,7 @@ impl Effect {
             | Self::RouteRequest(_)
             | Self::CatchUp { .. }
             | Self::DeadLetters { .. }
+            | Self::StoredInHistory { .. }
             | Self::Copies { .. } => None,
         }
     }

@@ -3,10 +3,14 @@
 //! Invariants:
 //! - Each replay has one batch in flight, and a body is read only when its batch is built.
 //! - The history's length limit drops no message that a replay has yet to send.
+//! - Binds of the same binding share one replay.
+
+use std::collections::{BTreeMap, VecDeque};
 
 use warren_cluster_core::broken;
 use warren_cluster_core::ids::ShardId;
 use warren_cluster_core::machine::Context;
+use warren_cluster_core::rows::Version;
 
 use crate::discards::Discard;
 use crate::ids::{QueueId, SessionId, Token};
@@ -19,10 +23,49 @@ use super::stats::ShardCounters;
 
 /// The maximum size of a batch. A single message may be larger.
 const BATCH_BYTES: usize = 512 << 10;
+/// The number of finished replays that a leader remembers. A forgotten one can be repeated.
+const FINISHED_MAX: usize = 1024;
 
-/// The replays in progress.
 #[derive(Debug, Default)]
-pub(super) struct HistoryReplays(Vec<HistoryReplay>);
+pub(super) struct HistoryReplays {
+    running: Vec<HistoryReplay>,
+    /// The bindings of the latest finished replays.
+    finished: VecDeque<Version>,
+}
+
+/// For each batch number of copies, its parts without an outcome and its number of messages.
+#[derive(Debug, Default)]
+pub(super) struct CopiesInFlight(BTreeMap<u32, (u32, u32)>);
+
+impl CopiesInFlight {
+    /// Combines the outcomes of a batch's parts into one, and returns all other inputs unchanged.
+    /// Refused copies are counted and not sent again, because a bind or later messages wait for
+    /// them.
+    pub(super) fn handle(&mut self, input: Input, counters: &mut ShardCounters) -> Option<Input> {
+        match input {
+            Input::Copying {
+                batch,
+                parts,
+                messages,
+            } => {
+                self.0.insert(batch, (parts, messages));
+                None
+            }
+            Input::Forwarded { batch, stored } => {
+                let Some((parts, messages)) = self.0.get_mut(&batch) else {
+                    return Some(input);
+                };
+                if !stored {
+                    counters.discards[Discard::CopyFailed] += u64::from(*messages);
+                }
+                *parts -= 1;
+                let stored = *parts == 0 && self.0.remove(&batch).is_some();
+                stored.then_some(Input::Forwarded { batch, stored })
+            }
+            _ => Some(input),
+        }
+    }
+}
 
 /// The sending shard, and the numbers of its batches.
 type Sender<'a> = (ShardId, &'a mut BatchNumbers);
@@ -32,13 +75,13 @@ struct HistoryReplay {
     queue: QueueId,
     to: Recipient,
     requester: (SessionId, Token),
+    /// The later binds that wait for the same replay, of which each channel has at most one.
+    repeats: Vec<(SessionId, Token)>,
     /// The ids of the next and the last message to send.
     next: u64,
     last: u64,
     /// The number of the batch in flight.
     batch: Option<u32>,
-    /// The number of messages in that batch.
-    sent: u64,
 }
 
 impl HistoryReplays {
@@ -52,47 +95,48 @@ impl HistoryReplays {
         else {
             return;
         };
+        let requester = (requester, token);
         let slot = slots.get(queue).filter(|slot| !slot.queue.closed);
         let Some(slot) = slot else {
-            context.effects.push(Effect::Reply {
-                requester,
-                token,
-                reply: Reply::NoQueue,
-            });
-            return;
+            return respond(requester, Reply::NoQueue, context);
         };
+        if let Some(binding) = to.binding {
+            if self.finished.contains(&binding) {
+                return respond(requester, Reply::Recalled, context);
+            }
+            let mut running = self.running.iter_mut();
+            if let Some(replay) = running.find(|it| it.to.binding == to.binding) {
+                return replay.repeats.push(requester);
+            }
+        }
         // The replay skips the messages beyond the length limit, which the queue may not have
         // dropped yet.
         let length = slot.queue.options.as_ref().and_then(|it| it.max_length);
         let messages = &slot.queue.messages;
         let excess = length.map_or(0, |length| messages.len().saturating_sub(length));
         let first = messages.range(0..=u64::MAX).nth(excess as usize);
-        self.0.push(HistoryReplay {
+        self.running.push(HistoryReplay {
             queue,
             to,
-            requester: (requester, token),
+            requester,
+            repeats: Vec::new(),
             next: first.map_or(0, |(id, _)| id),
             last: slot.queue.next - 1,
             batch: None,
-            sent: 0,
         });
     }
 
-    /// Handles the outcome of a batch of copies. Refused copies are not sent again, because a bind
-    /// waits for them.
-    pub(super) fn end_batch(&mut self, batch: u32, stored: bool, counters: &mut ShardCounters) {
-        let mut replays = self.0.iter_mut();
+    /// Lets the replay continue whose batch has an outcome.
+    pub(super) fn end_batch(&mut self, batch: u32) {
+        let mut replays = self.running.iter_mut();
         if let Some(replay) = replays.find(|replay| replay.batch == Some(batch)) {
             replay.batch = None;
-            if !stored {
-                counters.discards[Discard::CopyFailed] += replay.sent;
-            }
         }
     }
 
     /// The id of the oldest message of this queue that a replay has yet to send.
     pub(super) fn first_unsent(&self, queue: QueueId) -> Option<u64> {
-        let replays = self.0.iter();
+        let replays = self.running.iter();
         let unfinished = replays.filter(|it| it.queue == queue && it.next <= it.last);
         unfinished.map(|it| it.next).min()
     }
@@ -107,7 +151,7 @@ impl HistoryReplays {
         context: &mut Context<'_, Effect>,
     ) -> Vec<QueueId> {
         let mut advanced = Vec::new();
-        for mut replay in std::mem::take(&mut self.0) {
+        for mut replay in std::mem::take(&mut self.running) {
             let next = replay.next;
             let continues =
                 replay.batch.is_some() || replay.send_next((shard, &mut *numbers), slots, context);
@@ -115,18 +159,27 @@ impl HistoryReplays {
                 advanced.push(replay.queue);
             }
             if continues && !broken!("history_replay_not_awaited") {
-                self.0.push(replay);
+                self.running.push(replay);
                 continue;
             }
-            let (requester, token) = replay.requester;
-            context.effects.push(Effect::Reply {
-                requester,
-                token,
-                reply: Reply::Recalled,
-            });
+            for requester in [replay.requester].into_iter().chain(replay.repeats) {
+                respond(requester, Reply::Recalled, context);
+            }
+            self.finished.extend(replay.to.binding);
+            if self.finished.len() > FINISHED_MAX {
+                self.finished.pop_front();
+            }
         }
         advanced
     }
+}
+
+fn respond((requester, token): (SessionId, Token), reply: Reply, cx: &mut Context<'_, Effect>) {
+    cx.effects.push(Effect::Reply {
+        requester,
+        token,
+        reply,
+    });
 }
 
 impl HistoryReplay {
@@ -165,7 +218,6 @@ impl HistoryReplay {
         }
         let batch = numbers.issue();
         self.batch = Some(batch);
-        self.sent = messages.len() as u64;
         context.effects.push(Effect::Copies {
             from,
             batch,

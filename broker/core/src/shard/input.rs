@@ -141,6 +141,8 @@ pub struct Recipient {
     pub name: Bytes,
     /// Tells the bound queue from a later one of the same name. It needs cluster version 5.
     pub queue: Option<QueueId>,
+    /// The version of the binding's row, which identifies its replay. It needs cluster version 6.
+    pub binding: Option<Version>,
 }
 
 /// An input of a queue shard's leader.
@@ -315,6 +317,13 @@ pub enum Input {
     },
     /// Reads the timestamps of the oldest messages, for statistics. It never leaves the node.
     ReadHeads(Vec<QueueId>),
+    /// The node sends the copies of this many messages in `parts` batches, which all have this
+    /// number. Each of them is answered by `Forwarded`.
+    Copying {
+        batch: u32,
+        parts: u32,
+        messages: u32,
+    },
     /// The outcome of a batch of dead letters or copies, or of a lookup.
     Forwarded {
         batch: u32,
@@ -381,9 +390,27 @@ impl Input {
             | Self::PostponeRouting { .. }
             | Self::LookUp { .. }
             | Self::ReadHeads(_)
+            | Self::Copying { .. }
             | Self::Forwarded { .. }
             | Self::Claim(_) => None,
         }
+    }
+
+    /// Whether the node has made the input for a leader on the same node.
+    #[inline]
+    pub(crate) fn is_of_node(&self) -> bool {
+        matches!(
+            self,
+            Self::Create { .. }
+                | Self::Configure { .. }
+                | Self::Drop { .. }
+                | Self::Route { .. }
+                | Self::PostponeRouting { .. }
+                | Self::LookUp { .. }
+                | Self::ReadHeads(_)
+                | Self::Copying { .. }
+                | Self::Forwarded { .. }
+        )
     }
 
     /// The session that sent the input.
@@ -396,6 +423,7 @@ impl Input {
             | Self::PostponeRouting { .. }
             | Self::LookUp { .. }
             | Self::ReadHeads(_)
+            | Self::Copying { .. }
             | Self::Forwarded { .. }
             | Self::Claim(_) => None,
             Self::Attach(attach) => Some(attach.holder.session),

@@ -30,7 +30,7 @@ use super::configure::Reconfiguring;
 use super::dead_letter::Forwarding;
 use super::effect::{Effect, Reply};
 use super::group_report::GroupReports;
-use super::history_replay::HistoryReplays;
+use super::history_replay::{CopiesInFlight, HistoryReplays};
 use super::mqtt::MqttLeader;
 use super::overflow::AdmissionControl;
 use super::slots::Slot;
@@ -80,6 +80,7 @@ pub(super) struct Leader {
     // Work that can take several steps.
     pub(super) forwarding: Forwarding,
     pub(super) replays: HistoryReplays,
+    pub(super) copies: CopiesInFlight,
     pub(super) listings: Listings,
     pub(super) group_reports: GroupReports,
     pub(super) backup: Serving,

@@ -78,6 +78,7 @@ pub mod wire;
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
+use warren_cluster_core::batch::Batch;
 use warren_cluster_core::ids::{BodyLocation, Index, Instant, NodeId, ShardId, Term};
 use warren_cluster_core::machine::{
     Admission, ApplyMeta, Bodies, CheckpointWriter, Context, Copies, LiveRef, Machine, Malformed,
@@ -271,7 +272,18 @@ impl Machine for Shard {
     }
 
     fn copies(payload: &[u8]) -> Vec<Copies> {
-        command::copies::copies_in(payload).unwrap_or_default()
+        let copies = command::copies::copies_in(payload);
+        copies
+            .or_else(|| command::copies::gap_in(payload))
+            .unwrap_or_default()
+    }
+
+    fn gap_notice(keys: &[u64]) -> Option<Batch> {
+        Some(command::copies::gap_notice(keys))
+    }
+
+    fn is_gap_notice(payload: &[u8]) -> bool {
+        command::copies::gap_in(payload).is_some()
     }
 
     fn has_queues_of(&self, payload: &[u8]) -> bool {

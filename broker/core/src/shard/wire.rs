@@ -15,6 +15,7 @@ use bytes::{BufMut, Bytes};
 use warren_cluster_core::ids::NodeId;
 use warren_cluster_core::machine::Malformed;
 use warren_cluster_core::read::Reader;
+use warren_cluster_core::rows::Version;
 use warren_cluster_core::send_buffer::SendBuffer;
 
 use crate::definitions::DestinationKind;
@@ -71,6 +72,8 @@ const DRAIN: u8 = 29;
 const ANNOTATE: u8 = 30;
 /// The tag of an `Input::Recall` with the bound queue's id. It needs cluster version 5.
 const RECALL_TO_QUEUE: u8 = 31;
+/// The tag of an `Input::Recall` with the binding's version. It needs cluster version 6.
+const RECALL_TO_BINDING: u8 = 47;
 /// The tag of `Input::Groups` and of its reply. It needs cluster version 5.
 const GROUPS: u8 = 40;
 
@@ -88,6 +91,7 @@ pub fn encode_input(input: &Input, out: &mut SendBuffer) {
         | Input::PostponeRouting { .. }
         | Input::LookUp { .. }
         | Input::ReadHeads(_)
+        | Input::Copying { .. }
         | Input::Forwarded { .. } => {
             unreachable!("this input is only for leaders on the same node")
         }
@@ -139,11 +143,21 @@ pub fn encode_input(input: &Input, out: &mut SendBuffer) {
             requester,
             token,
         } => {
-            out.put_u8(to.queue.map_or(RECALL, |_| RECALL_TO_QUEUE));
+            put_recall_tag(to, out);
             out.put_u64_le(queue.0);
             put_requester(*requester, *token, out);
             put_recipient(to, out);
         }
+    }
+}
+
+fn put_recall_tag(to: &Recipient, out: &mut impl BufMut) {
+    if let Some(binding) = to.binding {
+        out.put_u8(RECALL_TO_BINDING);
+        out.put_u64_le(binding.0);
+        out.put_u8(to.queue.is_some().into());
+    } else {
+        out.put_u8(to.queue.map_or(RECALL, |_| RECALL_TO_QUEUE));
     }
 }
 
@@ -358,8 +372,7 @@ fn read_input(reader: &mut Reader<'_>) -> Result<Input, Malformed> {
         DETACH | GONE | CREDIT | DRAIN | ANNOTATE | GET => of_holder(kind, reader)?,
         ATTACH | ATTACH_TIMED => Input::Attach(attach(kind == ATTACH_TIMED, reader)?),
         SETTLE => Input::Settle(settle(reader)?),
-        RECALL => recall(reader, false)?,
-        RECALL_TO_QUEUE => recall(reader, true)?,
+        tag @ (RECALL | RECALL_TO_QUEUE | RECALL_TO_BINDING) => recall(reader, tag)?,
         SETTLE_BARRIER => {
             let (session, token) = requester(reader)?;
             Input::SettleBarrier { session, token }
@@ -457,7 +470,11 @@ fn of_holder(kind: u8, reader: &mut Reader<'_>) -> Result<Input, Malformed> {
     })
 }
 
-fn recall(reader: &mut Reader<'_>, has_id: bool) -> Result<Input, Malformed> {
+fn recall(reader: &mut Reader<'_>, tag: u8) -> Result<Input, Malformed> {
+    let (binding, has_id) = match tag {
+        RECALL_TO_BINDING => (Some(Version(reader.u64()?)), flag(reader)?),
+        _ => (None, tag == RECALL_TO_QUEUE),
+    };
     let queue = QueueId(reader.u64()?);
     let (requester, token) = requester(reader)?;
     let to = Recipient {
@@ -470,6 +487,7 @@ fn recall(reader: &mut Reader<'_>, has_id: bool) -> Result<Input, Malformed> {
             true => Some(QueueId(reader.u64()?)),
             false => None,
         },
+        binding,
     };
     Ok(Input::Recall {
         queue,

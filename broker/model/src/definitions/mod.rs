@@ -75,7 +75,9 @@ pub use queue_options::{
 };
 pub use quota::{DefaultQuotas, QUOTAS_SINCE, Quota, Quotas};
 pub use tombstone::Tombstone;
-pub use user::{ARGON_SINCE, HashingAlgorithm, UserKey, UserLimits, UserRow};
+pub use user::{
+    ARGON_SINCE, HashingAlgorithm, USER_GENERATIONS_SINCE, UserKey, UserLimits, UserRow,
+};
 pub use vhost::{VhostKey, VhostLimits, VhostRow};
 pub use web_session::{EXTERNAL_SESSIONS_SINCE, WEB_SESSIONS_SINCE, WebSessionRow};
 
@@ -97,7 +99,14 @@ pub mod kind {
     pub const LINK_STATE: u8 = 15;
     /// No such row is ever stored. See [`super::Author`].
     pub const AUTHOR: u8 = 16;
+    /// Marks a binding to a recent-history exchange until it has received the history. The row has
+    /// the binding's key and store, and an empty value.
+    pub const PENDING_REPLAY: u8 = 17;
 }
+
+/// The first cluster version whose nodes know [`kind::PENDING_REPLAY`], and the other formats that
+/// complete the history of a new binding.
+pub const PENDING_REPLAYS_SINCE: u32 = 6;
 
 /// The store that contains a row.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]

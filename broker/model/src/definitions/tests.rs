@@ -154,6 +154,7 @@ fn examples() -> Vec<(RowKey, bytes::Bytes)> {
             channels_max: None,
             ..UserLimits::default()
         },
+        generation: 0,
     };
     let permission = PermissionRow {
         configure: "^c".to_owned(),
@@ -259,7 +260,7 @@ fn truncated_or_newer_rows_never_decode_as_the_original() {
             let whole = read(row.kind, &row.key, &value);
             assert_ne!(read(row.kind, &row.key, &value[..cut]), whole);
         }
-        let known = if row.kind == kind::USER { 2 } else { 1 };
+        let known = if row.kind == kind::USER { 3 } else { 1 };
         let found = known + 1;
         let newer = [&[found][..], &value[1..]].concat();
         assert_eq!(
@@ -353,5 +354,17 @@ proptest! {
         };
         let encoded = key.encode();
         prop_assert_eq!(BindingKey::decode(&encoded.key), Ok(key));
+    }
+}
+
+#[test]
+fn user_has_the_newest_format_only_with_a_generation() {
+    for (generation, format) in [(0, 1), (7, 3)] {
+        let row = UserRow {
+            generation,
+            ..UserRow::default()
+        };
+        assert_eq!(row.encode()[0], format);
+        assert_eq!(UserRow::decode(&row.encode()), Ok(row));
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! Key: name. Value, version 1: hashing algorithm u8, password hash, tags, and the limits of
 //! connections and channels. Version 2 adds the four rates, and is written only if one is set.
+//! Version 3 adds the generation after the rates, and is written only if that is not 0.
 
 use std::fmt;
 
@@ -14,6 +15,10 @@ use super::{Quota, Quotas, kind, limits};
 
 const VERSION: u8 = 1;
 const VERSION_WITH_RATES: u8 = 2;
+const VERSION_WITH_GENERATION: u8 = 3;
+
+/// The first cluster version whose nodes can read [`UserRow::generation`].
+pub const USER_GENERATIONS_SINCE: u32 = 6;
 
 /// The first cluster version that supports [`HashingAlgorithm::Argon2id`].
 pub const ARGON_SINCE: u32 = 2;
@@ -77,6 +82,9 @@ pub struct UserRow {
     pub algorithm: HashingAlgorithm,
     pub tags: Vec<String>,
     pub limits: UserLimits,
+    /// Changes when the user is created again or disconnected. A node that installs a checkpoint
+    /// sees no deletion then, and closes the user's connections because of this number.
+    pub generation: u64,
 }
 
 impl<'a> UserKey<'a> {
@@ -138,10 +146,10 @@ impl UserRow {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let quotas = self.limits.quotas;
-        let version = if quotas.is_empty() {
-            VERSION
-        } else {
-            VERSION_WITH_RATES
+        let version = match (self.generation, quotas.is_empty()) {
+            (0, true) => VERSION,
+            (0, false) => VERSION_WITH_RATES,
+            _ => VERSION_WITH_GENERATION,
         };
         let mut writer = Writer::value(version)
             .u8(self.algorithm.code())
@@ -149,10 +157,13 @@ impl UserRow {
             .strings(&self.tags)
             .optional(self.limits.connections_max)
             .optional(self.limits.channels_max);
-        if version == VERSION_WITH_RATES {
+        if version >= VERSION_WITH_RATES {
             for rate in Quota::RATES {
                 writer = writer.optional(quotas.get(rate));
             }
+        }
+        if version == VERSION_WITH_GENERATION {
+            writer = writer.u64(self.generation);
         }
         writer.finish()
     }
@@ -160,7 +171,7 @@ impl UserRow {
     /// # Errors
     /// If the bytes are not a valid row of this kind.
     pub fn decode(value: &[u8]) -> Result<Self, RowError> {
-        let mut reader = Reader::value(value, VERSION_WITH_RATES)?;
+        let mut reader = Reader::value(value, VERSION_WITH_GENERATION)?;
         let algorithm = match reader.u8("hashing algorithm")? {
             1 => HashingAlgorithm::Sha256,
             2 => HashingAlgorithm::Sha512,
@@ -180,11 +191,15 @@ impl UserRow {
                 channels_max: reader.optional("channel limit")?,
                 quotas: Quotas::default(),
             },
+            generation: 0,
         };
-        if value.starts_with(&[VERSION_WITH_RATES]) {
+        if value.first() >= Some(&VERSION_WITH_RATES) {
             for rate in Quota::RATES {
                 row.limits.quotas = row.limits.quotas.with(rate, reader.optional(rate.name())?);
             }
+        }
+        if value.starts_with(&[VERSION_WITH_GENERATION]) {
+            row.generation = reader.u64("generation")?;
         }
         reader.finish()?;
         Ok(row)

@@ -119,6 +119,7 @@ impl Topology {
             kind::TOMBSTONE,
             kind::CONNECTION,
             kind::AUTHOR,
+            kind::PENDING_REPLAY,
         ];
         if step.store == RowStore::Local && !of_node.contains(&kind) {
             let field = "the kind of a node-local row";
@@ -163,6 +164,10 @@ impl Topology {
             kind::CONNECTION => self.apply_connection(step),
             kind::WEB_SESSION => self.apply_web_session(step.change),
             kind::LINK_STATE => self.apply_link_state(step.change),
+            kind::PENDING_REPLAY => {
+                self.apply_pending_replay(step.store, step.change);
+                Ok(())
+            }
             // Rows of other kinds are not part of the topology.
             _ => Ok(()),
         }

@@ -27,7 +27,8 @@ use crate::definitions::mqtt::MqttLimits;
 use crate::definitions::{
     ARGON_SINCE, ExchangeKey, ExchangeRow, HashingAlgorithm, IncarnationRow, InitialVersion, Mute,
     NodeIncarnation, OptionalCheck, OwnQueue, ParameterRow, Pattern, PermissionRow, QueueKind,
-    RowStore, Tombstone, TopicPermissionRow, UserRow, VhostLimits, VhostRow, changes,
+    RowStore, Tombstone, TopicPermissionRow, USER_GENERATIONS_SINCE, UserRow, VhostLimits,
+    VhostRow, changes,
 };
 use crate::ids::{QueueId, SessionId};
 use crate::names::Name;
@@ -53,6 +54,7 @@ mod mqtt;
 pub mod new_policies;
 pub mod object_limits;
 mod password_cache;
+mod pending_replays;
 mod policies;
 pub mod policy_change;
 mod queue;
@@ -166,6 +168,7 @@ struct Indexes {
     usage: Usage,
     web_sessions: web_sessions::ByDigest,
     link_states: link_states::ByKey,
+    pending_replays: pending_replays::Markers,
 }
 
 /// A vhost and all of its objects.
@@ -618,6 +621,8 @@ impl Topology {
             .map(|(row, it)| (it.store, row, it.version));
         let listed = listed
             .chain(indexes.unreadable.iter())
+            .map(|(store, row, version)| (store, row.clone(), version))
+            .chain(self.dangling_replays())
             .filter(move |it| it.0 == store)
             .filter(move |it| node.is_none_or(|node| node == binding_index::node_of(it.2)));
         let sourceless = indexes
@@ -630,9 +635,7 @@ impl Topology {
         let sourceless = sourceless
             .flatten()
             .map(|it| (it.store, it.row_key(), it.version));
-        listed
-            .map(|(store, row, version)| (store, row.clone(), version))
-            .chain(sourceless.filter(|it| !indexes.dangling.contains_key(&it.1)))
+        listed.chain(sourceless.filter(|it| !indexes.dangling.contains_key(&it.1)))
     }
 
     /// The tombstone that replaces a dangling queue row when it is deleted. It is needed because
@@ -640,6 +643,15 @@ impl Topology {
     #[must_use]
     pub fn dangling_queue(&self, row: &RowKey) -> Option<Tombstone> {
         self.indexes.dangling.get(row)?.queue
+    }
+
+    /// A [`UserRow::generation`] that differs from those in this and all earlier topologies.
+    #[must_use]
+    pub fn new_user_generation(&self) -> u64 {
+        match self.cluster_version >= USER_GENERATIONS_SINCE {
+            true => self.replicated.0 + 1,
+            false => 0,
+        }
     }
 
     /// The node-local queues that get no messages, because a replicated queue has had their name.

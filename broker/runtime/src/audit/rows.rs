@@ -65,7 +65,8 @@ pub(super) fn changes(
             | kind::INCARNATION
             | kind::CONNECTION
             | kind::WEB_SESSION
-            | kind::LINK_STATE => continue,
+            | kind::LINK_STATE
+            | kind::PENDING_REPLAY => continue,
             kind::PARAMETER if is_of_cluster(row) => continue,
             _ if who.is_administrator && !is_object(row) => Trail::Administration,
             _ if !who.is_administrator && is_transient(topology, row, after.as_deref()) => {

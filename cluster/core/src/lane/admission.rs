@@ -193,7 +193,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     pub(super) fn admit(&mut self, shard: ShardId, entry: &Bytes) -> bool {
         let payload = entry.get(HEADER_BYTES..).unwrap_or_default();
         let has_capacity = match queue_at(shard, &self.options) {
-            _ if shard.is_unlogged() => self.has_memory_for(payload),
+            _ if shard.is_unlogged() => !M::is_gap_notice(payload) && self.has_memory_for(payload),
             Some(at) => self.admit_batch(at, payload),
             None if self.store.log.admits(ReserveUse::Definitions, entry.len()) => true,
             // A node starts no consumers until its report is stored, and consumers free the disk.

@@ -168,6 +168,9 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         if matches!(message, PeerMessage::Propose { .. }) && self.leaves_to_successor(from, shard) {
             return;
         }
+        if !has_capacity && let PeerMessage::Propose { entry, .. } = &message {
+            self.report_gap((from, shard), entry, outputs);
+        }
         if let Some(at) = rows_at(shard) {
             let mut outcomes = Vec::new();
             let mail = &mut self.store.mail;

@@ -3,7 +3,7 @@
 //!
 //! Invariant: each batch has one outcome, in `Outputs::outcomes` or in `Outputs::remote_batches`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::batch::Outcome;
@@ -15,16 +15,22 @@ use crate::machine::Copies;
 const LATE_MILLIS: u64 = 250;
 /// After a late batch is stored, the driver may need this long to withdraw its report.
 const WITHDRAWAL_MILLIS: u64 = 10_000;
+/// The maximum number of queues in a gap notice, which then has 128 KiB.
+const NOTICE_KEYS_MAX: usize = 1 << 14;
 
 /// The batches without an outcome. The limit of each host's origin bounds them.
 pub(super) struct RemoteBatches<T> {
     by_host: BTreeMap<NodeId, Unanswered<T>>,
+    /// The queues that need a gap notice. They are bounded by those that their host had before it
+    /// was fenced.
+    missed: BTreeMap<NodeId, BTreeSet<u64>>,
     last_id: u64,
     withdraws_until: Instant,
 }
 
 struct Unanswered<T> {
-    batches: BTreeMap<u64, (T, Arc<[Copies]>)>,
+    /// A gap notice has no ticket.
+    batches: BTreeMap<u64, (Option<T>, Arc<[Copies]>)>,
     /// The time of the host's last answer, or of the first batch.
     since: Instant,
     /// The batches up to this id were reported as late.
@@ -35,6 +41,7 @@ impl<T> Default for RemoteBatches<T> {
     fn default() -> Self {
         Self {
             by_host: BTreeMap::new(),
+            missed: BTreeMap::new(),
             last_id: 0,
             withdraws_until: Instant(0),
         }
@@ -46,7 +53,7 @@ impl<T: Copy> RemoteBatches<T> {
     pub(super) fn add(
         &mut self,
         host: NodeId,
-        ticket: T,
+        ticket: Option<T>,
         copies: Vec<Copies>,
         now: Instant,
     ) -> u64 {
@@ -60,6 +67,17 @@ impl<T: Copy> RemoteBatches<T> {
             .batches
             .insert(self.last_id, (ticket, copies.into()));
         self.last_id
+    }
+
+    /// Removes the queues for the host's next gap notice.
+    #[inline]
+    pub(super) fn take_missed(&mut self, host: NodeId) -> Option<Vec<u64>> {
+        let missed = self.missed.get_mut(&host)?;
+        let keys = Vec::from_iter(std::iter::from_fn(|| missed.pop_first()).take(NOTICE_KEYS_MAX));
+        if missed.is_empty() {
+            self.missed.remove(&host);
+        }
+        Some(keys)
     }
 
     pub(super) fn is_late(&self, host: NodeId, now: Instant) -> bool {
@@ -82,11 +100,11 @@ impl<T: Copy> RemoteBatches<T> {
             && let Some(unanswered) = self.by_host.get_mut(&host)
         {
             for (&id, (ticket, copies)) in unanswered.batches.range(unanswered.late_upto + 1..) {
-                if !copies.is_empty() {
+                if let Some(ticket) = ticket.filter(|_| !copies.is_empty()) {
                     outputs.remote_batches.push(RemoteBatch {
                         id,
                         host,
-                        ticket: *ticket,
+                        ticket,
                         copies: Arc::clone(copies),
                         progress: Progress::Late,
                     });
@@ -112,11 +130,22 @@ impl<T: Copy> RemoteBatches<T> {
         };
         if matches!(progress, Progress::Stored | Progress::Refused) {
             unanswered.since = now;
+        } else if progress == Progress::HostFailed || ticket.is_none() {
+            for missed in copies.iter().filter(|it| !it.is_at_most_once) {
+                self.missed.entry(host).or_default().insert(missed.key);
+            }
         }
-        if progress == Progress::Stored && id <= unanswered.late_upto {
+        let was_late = id <= unanswered.late_upto;
+        if unanswered.batches.is_empty() {
+            self.by_host.remove(&host);
+        }
+        let Some(ticket) = ticket else {
+            return;
+        };
+        if progress == Progress::Stored && was_late {
             self.withdraws_until = now.plus_millis(WITHDRAWAL_MILLIS);
         }
-        if progress == Progress::Stored && (id > unanswered.late_upto || copies.is_empty()) {
+        if progress == Progress::Stored && (!was_late || copies.is_empty()) {
             outputs.outcomes.push((ticket, Outcome::Stored));
         } else if copies.is_empty() {
             outputs.outcomes.push((ticket, Outcome::Refused));
@@ -128,9 +157,6 @@ impl<T: Copy> RemoteBatches<T> {
                 copies,
                 progress,
             });
-        }
-        if unanswered.batches.is_empty() {
-            self.by_host.remove(&host);
         }
     }
 }
@@ -150,7 +176,7 @@ mod tests {
         };
         let mut batches = RemoteBatches::default();
         let mut outputs = Outputs::<(), char>::default();
-        let ids = ['a', 'b'].map(|it| (host, batches.add(host, it, vec![copies], at(0))));
+        let ids = ['a', 'b'].map(|it| (host, batches.add(host, Some(it), vec![copies], at(0))));
         batches.finish(ids[0], Progress::Stored, at(1), &mut outputs);
         batches.report_late(host, at(LATE_MILLIS), &mut outputs);
         assert!(outputs.remote_batches.is_empty());

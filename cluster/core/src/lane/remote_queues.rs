@@ -11,16 +11,19 @@
 //! - Requests are refused immediately while the node is down, so no window stays blocked (rule 11).
 //! - If this node's own network may be the cause, requests first wait for a limited time. A wrong
 //!   guess would refuse healthy publishers, or disconnect healthy subscribers.
+//! - A host learns of refused batches, and of those that were dropped while it was down, before it
+//!   stores the router's next batch.
 
 use std::collections::BTreeMap;
 
 use super::remote_batches::RemoteBatches;
 use super::{DEFINITIONS, Lane, run};
-use crate::batch::{Batch, Outcome};
+use crate::batch::{Batch, HEADER_BYTES, Outcome};
 use crate::consensus::Consensus;
 use crate::ids::{Incarnation, Instant, NodeId, Now, ShardId};
-use crate::inbox::{Outputs, Progress};
+use crate::inbox::{Gap, Outputs, Progress};
 use crate::machine::{Machine, Malformed, ShardClient};
+use crate::members::GAP_NOTICES_SINCE;
 use crate::origin::{self, Origin};
 use crate::peer_message::PeerMessage;
 use crate::replica::{Replica, State};
@@ -145,9 +148,10 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let id = self
             .remote_queues
             .batches
-            .add(node, ticket, copies, now.mono);
+            .add(node, Some(ticket), copies, now.mono);
         if self.lifecycle.is_running()
             && !self.is_lost(node, now.mono)
+            && self.send_gap_notices(node, now, outputs)
             && self.remote_queues_of(node).push(batch, id, now)
         {
             self.dirty.insert(ShardId::queues_of(node));
@@ -159,6 +163,48 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             }
         } else {
             self.drop_batch((node, id), now.mono, outputs);
+        }
+    }
+
+    /// Tells a host which of its queues have missed messages. Returns false if that has failed.
+    fn send_gap_notices(
+        &mut self,
+        host: NodeId,
+        now: Now,
+        outputs: &mut Outputs<M::Effect, T>,
+    ) -> bool {
+        while let Some(keys) = self.remote_queues.batches.take_missed(host) {
+            let is_known = self.cluster_version() >= GAP_NOTICES_SINCE;
+            let Some(mut notice) = M::gap_notice(&keys).filter(|_| is_known) else {
+                continue;
+            };
+            notice.forbid_merging();
+            let copies = M::copies(notice.payload());
+            let id = self.remote_queues.batches.add(host, None, copies, now.mono);
+            if !self.remote_queues_of(host).push(notice, id, now) {
+                self.drop_batch((host, id), now.mono, outputs);
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Reports another node's batch for unlogged queues, which this node is about to refuse.
+    #[cold]
+    pub(super) fn report_gap(
+        &self,
+        (router, shard): (NodeId, ShardId),
+        entry: &[u8],
+        outputs: &mut Outputs<M::Effect, T>,
+    ) {
+        let own = &self.queues[0];
+        if shard == own.shard() && own.is_next_batch(router, entry) {
+            let payload = entry.get(HEADER_BYTES..).unwrap_or_default();
+            outputs.gaps.push(Gap {
+                router,
+                copies: M::copies(payload),
+                is_refused: !M::is_gap_notice(payload),
+            });
         }
     }
 

@@ -7,6 +7,7 @@ mod deferred_syncs;
 mod definitions_lease;
 mod double;
 mod forced_recovery;
+mod gaps;
 mod group_commit;
 mod idle;
 mod lone_node;

@@ -12,7 +12,7 @@ use super::clients::HeldBatches;
 use super::{Replica, refusal};
 use crate::batch::{Batch, HEADER_BYTES, Header, Kind};
 use crate::dedup::Origins;
-use crate::ids::{Index, OriginId, Seq, Term, Time};
+use crate::ids::{Index, NodeId, OriginId, Seq, Term, Time};
 use crate::machine::{Admission, Machine};
 
 #[derive(Debug, Default)]
@@ -73,6 +73,16 @@ impl AdmissionState {
 }
 
 impl<M: Machine, T: Copy> Replica<M, T> {
+    /// Whether this is the node's next batch, so that a refusal would be its outcome.
+    pub(crate) fn is_next_batch(&self, from: NodeId, entry: &[u8]) -> bool {
+        let origins = self.state.origins();
+        Header::decode(entry).is_ok_and(|header| {
+            header.kind == Kind::Numbered
+                && origins.node(header.origin) == Some(from)
+                && self.admission.is_next(&header, origins)
+        })
+    }
+
     /// The entry, or its refusal if it exceeds the [`super::Budget`].
     pub(super) fn within_budget(&mut self, entry: Bytes, time: Time) -> Bytes {
         if let Some(budget) = &mut self.budget

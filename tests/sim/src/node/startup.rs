@@ -23,10 +23,10 @@ const WAIT_FOR_ANY_MILLIS: u64 = 6_000;
 pub(super) struct Startup {
     started: Option<Instant>,
     now: Instant,
-    /// Whether the whole cluster was down before this start, and the nodes that had made contact
-    /// when that was decided.
+    /// Whether the whole cluster was down before this start, and the other members when that was
+    /// decided.
     outage: OutageCheck,
-    heard: Vec<NodeId>,
+    others: Vec<NodeId>,
     /// The first incarnation was already fenced, so the node has taken a new one.
     took_new: bool,
     /// The startup has proposed to delete the transient exchanges. Reset by `take_clearing`.
@@ -169,15 +169,12 @@ impl Node {
         }
         let others: Vec<NodeId> = members.into_iter().filter(|it| *it != here).collect();
         let incarnation = |node| self.lane.incarnation_of(node);
-        let heard: Vec<NodeId> = { others.iter() }
-            .filter(|node| incarnation(**node).is_some())
-            .copied()
-            .collect();
-        if heard.len() < others.len() && !self.beginning.has_waited(WAIT_FOR_ALL_MILLIS) {
+        let is_silent = |node: &NodeId| incarnation(*node).is_none();
+        if others.iter().any(is_silent) && !self.beginning.has_waited(WAIT_FOR_ALL_MILLIS) {
             return None;
         }
         let known = incarnations::was_cluster_down(&self.topology, &others, incarnation);
-        self.beginning.heard = heard;
+        self.beginning.others = others;
         known.or_else(|| {
             self.beginning
                 .has_waited(WAIT_FOR_ANY_MILLIS)
@@ -191,11 +188,11 @@ impl Node {
         std::mem::take(&mut self.beginning.clearing)
     }
 
-    /// If the startup has deleted the transient exchanges since the last call, returns the nodes
-    /// that had made contact by then.
+    /// If the startup has deleted the transient exchanges since the last call, returns the other
+    /// members at that time.
     pub(crate) fn take_cleared(&mut self) -> Option<Vec<NodeId>> {
         let cleared = std::mem::take(&mut self.beginning.cleared);
-        cleared.then(|| std::mem::take(&mut self.beginning.heard))
+        cleared.then(|| std::mem::take(&mut self.beginning.others))
     }
 
     /// Takes the number of incarnation renewals since the last call.

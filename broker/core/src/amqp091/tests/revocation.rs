@@ -10,6 +10,7 @@ use super::world::{HOME, World, short};
 use crate::definitions::{HashingAlgorithm, Owner, QueueKey, RowStore, UserKey, VhostKey};
 use crate::endpoint::event::{Deletion, Event};
 use crate::operations::users::{self, Secret};
+use crate::topology::Topology;
 
 fn deleted(row: RowKey, version: Version) -> Event {
     let change = Change {
@@ -17,7 +18,11 @@ fn deleted(row: RowKey, version: Version) -> Event {
         value: None,
         version,
     };
-    Event::Deleted(Deletion::of(&change).into_iter().collect())
+    Event::Deleted(
+        Deletion::of(&change, &Topology::new(0))
+            .into_iter()
+            .collect(),
+    )
 }
 
 #[test]

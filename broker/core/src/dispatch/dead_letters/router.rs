@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::histories::KnownBindings;
 use super::{Notes, find, first_death, node_to_query, targets};
 use crate::definitions::DeadLetterTarget;
 use crate::ids::QueueId;
@@ -20,6 +21,7 @@ use crate::topology::Topology;
 #[derive(Debug, Default)]
 pub struct Router {
     run: Option<Run>,
+    known_bindings: KnownBindings,
 }
 
 /// The facts that the messages of a run have in common, and their route.
@@ -83,7 +85,7 @@ impl Router {
         let mut notes = Notes::default();
         let (head, to) = find(topology, dead, &mut notes).unwrap_or_default();
         let route = Route {
-            head,
+            head: self.known_bindings.add_to(head, &notes.histories, topology),
             to: targets(topology, dead.queue, to, death.chunk_queues).into(),
             dropped: notes.dropped,
         };

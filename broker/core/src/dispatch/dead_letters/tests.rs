@@ -227,7 +227,13 @@ fn first_death_is_encoded_like_any_other_and_has_a_short_head_only_after_the_upg
         };
         let vhost = topology.vhost("/").expect("a vhost");
         let queue = vhost.queue(b"q").expect("a queue");
-        let edited = find_by(vhost, queue, &dead.targets[0], (&dead, &parts), &mut 0);
+        let edited = find_by(
+            vhost,
+            queue,
+            &dead.targets[0],
+            (&dead, &parts),
+            &mut Notes::default(),
+        );
         let expected = [&edited.expect("a route").0[..], parts.body].concat();
         let route = route(&topology, &dead);
         let Input::Route { head, dropped, .. } = &route else {

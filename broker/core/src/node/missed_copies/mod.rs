@@ -3,7 +3,8 @@
 //!
 //! Invariant: a publish is confirmed without a copy that has a delivery guarantee only after
 //! shard 0 has a report that names the queue. The owner then gets the copy or is disconnected, even
-//! if the publisher's node crashes.
+//! if the publisher's node crashes. The host does not wait for the report if its lane has found the
+//! gap, so that the owner receives no later message.
 
 mod receivers;
 mod report;
@@ -15,9 +16,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use warren_cluster_core::ids::{NodeId, ShardId};
-use warren_cluster_core::inbox::Outcome;
+use warren_cluster_core::inbox::{Gap, Outcome};
 use warren_cluster_core::rows::{Change, Committed};
 
+use self::receivers::Receivers;
 use self::report::{Report, Status, has_ended};
 use self::reporter::Reporter;
 use super::{Driver, LaneInput, LaneOutputs, Notice};
@@ -25,7 +27,7 @@ use crate::definitions::{NodeIncarnation, kind};
 use crate::discards::{Discard, Discards};
 use crate::dispatch::work::Ticket;
 use crate::endpoint::event::Event;
-use crate::ids::SessionId;
+use crate::ids::{QueueId, SessionId};
 use crate::topology::Topology;
 
 /// The first cluster version whose nodes act on reports of missed copies.
@@ -72,6 +74,7 @@ pub(super) fn handle_outputs(
             .filter(|it| it.0 == ShardId::DEFINITIONS)
     };
     if outputs.remote_batches.is_empty()
+        && outputs.gaps.is_empty()
         && definitions().next().is_none()
         && outputs.committed.iter().all(|it| it.0.session != REPORTER)
         && !driver.missed_copies().has_retries()
@@ -88,6 +91,9 @@ pub(super) fn handle_outputs(
         discards: Discards::default(),
         closed: BTreeMap::new(),
     };
+    for gap in outputs.gaps.drain(..) {
+        step.handle_gap(&gap);
+    }
     let mut state = driver.missed_copies();
     for (_, changes) in definitions() {
         state.handle_changes(changes, &mut step);
@@ -140,16 +146,14 @@ impl MissedCopies {
             // Every node deletes the reports about a lost host, because any one may crash.
             (is_missed && report.host == step.home) || has_ended(&step.topology, report.host)
         });
-        for report in due.iter().filter(|it| it.host == step.home) {
+        let home = step.home;
+        for report in due.iter().filter(|it| it.host == home) {
             let ids = self
                 .stored
                 .get(report)
                 .into_iter()
                 .flat_map(|it| report::queues(it));
-            let owners = ids.filter_map(|id| step.topology.queue(id)?.row.owner.as_deref());
-            let owners = owners.filter(|it| it.incarnation == step.home.incarnation);
-            let closed = step.closed.entry(report.router.node).or_default();
-            closed.extend(owners.map(|it| it.session));
+            step.close_owners(report.router.node, ids);
         }
         // A deletion may have been refused, and a change shows that shard 0 accepts writes again.
         due.extend(self.stored.keys().copied().filter(|report| {
@@ -164,6 +168,22 @@ impl MissedCopies {
 }
 
 impl Step<'_> {
+    /// A refusal leaves no gap if the router passes it on to the publisher.
+    fn handle_gap(&mut self, gap: &Gap) {
+        let to = Receivers::of(&gap.copies, &self.topology);
+        let is_passed_on = gap.is_refused && (to.has_refusing || to.has_shared);
+        if !is_passed_on && self.topology.cluster_version() >= MISSED_COPIES_SINCE {
+            self.close_owners(gap.router, to.guaranteed.into_iter());
+        }
+    }
+
+    fn close_owners(&mut self, router: NodeId, queues: impl Iterator<Item = QueueId>) {
+        let owners = queues.filter_map(|id| self.topology.queue(id)?.row.owner.as_deref());
+        let owners = owners.filter(|it| it.incarnation == self.home.incarnation);
+        let closed = self.closed.entry(router).or_default();
+        closed.extend(owners.map(|it| it.session));
+    }
+
     fn notify(self, driver: &mut impl Driver) {
         for Ticket { session, number } in self.confirmed {
             driver.send_events(session, [Event::ConfirmedEarly { number }]);

@@ -220,3 +220,24 @@ fn lost_deletion_of_a_pending_report_is_repeated() {
     rig.world.incarnations(NodeId(9), true);
     assert_eq!((rig.is_closed(), rig.reports()), (false, 0));
 }
+
+#[test]
+fn host_closes_the_owner_at_a_gap_unless_the_publisher_gets_the_refusal() {
+    let full = || Rig::new(FieldTable::new().with("x-overflow", "reject-publish"));
+    for (mut rig, is_refused, closes) in [
+        (Rig::subscriber(true), true, true),
+        (Rig::subscriber(false), true, false),
+        (full(), true, false),
+        (full(), false, true),
+    ] {
+        let mut outputs = rig.outputs(1, Progress::Refused);
+        let batch = outputs.remote_batches.pop().expect("has a batch");
+        outputs.gaps.push(Gap {
+            router: NodeId(9),
+            copies: batch.copies.to_vec(),
+            is_refused,
+        });
+        rig.world.take(outputs);
+        assert_eq!((rig.is_closed(), rig.reports()), (closes, 0));
+    }
+}

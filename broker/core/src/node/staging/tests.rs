@@ -1,12 +1,13 @@
 //! Tests that a staged topology has no effect until it is complete.
 
 use warren_cluster_core::ids::Incarnation;
-use warren_cluster_core::rows::{RowTable, Version};
+use warren_cluster_core::rows::{RowTable, Transaction, Version, Write};
 
 use super::*;
 use crate::amqp091::tests::world::{HOME, World};
-use crate::definitions::{Owner, QueueKey, Tombstone};
+use crate::definitions::{Owner, QueueKey, Tombstone, USER_GENERATIONS_SINCE};
 use crate::ids::{QueueId, SessionId};
+use crate::operations::users::{self, Secret};
 
 /// The version of the checkpoint.
 const INSTALLED: Version = Version(900);
@@ -181,4 +182,50 @@ fn initial_rows_add_their_queues_and_cause_a_cleanup_of_the_ownerless_ones() {
     step(&mut world, outputs);
     assert!(has(&world, "a") && has(&world, "ownerless"));
     assert_eq!(world.cleanups.len(), 1);
+}
+
+#[test]
+fn checkpoint_closes_the_connections_of_a_disconnected_or_recreated_user_only() {
+    type Changing = fn(&Topology) -> Option<Transaction>;
+    let cases: [(Changing, bool); 3] = [
+        (
+            |it| users::set_password(it, "guest", &Secret::none(), false).ok(),
+            false,
+        ),
+        (
+            |it| users::set_password(it, "guest", &Secret::none(), true).ok(),
+            true,
+        ),
+        (
+            |it| users::add(it, "other", &Secret::none(), &[]).ok(),
+            true,
+        ),
+    ];
+    for (change, closes) in cases {
+        let mut world = World::new();
+        world.topology.set_cluster_version(USER_GENERATIONS_SINCE);
+        let client = world.connect();
+        let write = change(&world.topology).and_then(|mut it| it.writes.pop());
+        let Some(Write::Put { value, .. }) = write else {
+            panic!("the user's row is not written");
+        };
+        // A checkpoint has only the last write of a row.
+        world.take(last_chunk(vec![Change {
+            row: crate::definitions::UserKey { name: "guest" }.encode(),
+            value: Some(value),
+            version: INSTALLED,
+        }]));
+        let said = world.said(client).concat();
+        assert_eq!(said.contains("CONNECTION_FORCED"), closes, "{said}");
+    }
+}
+
+#[test]
+fn checkpoint_drops_an_unlogged_queue_whose_name_was_declared_again() {
+    let mut world = World::new();
+    let unlogged = QueueRow::durable_classic(ShardId::queues_of(HOME.node));
+    let old = QueueId(world.put(queue("q", None, 0).row, unlogged.encode()).0);
+    step(&mut world, chunk(vec![durable("q", 100)]));
+    let follow_ups = step(&mut world, last_chunk(Vec::new()));
+    assert_eq!(dropped_in_series(&follow_ups), [old]);
 }

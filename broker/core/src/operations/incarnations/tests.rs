@@ -309,6 +309,18 @@ fn transient_exchange_is_deleted_only_after_the_whole_cluster_was_down() {
     assert!(begin(&world.topology, home(HERE, 2), true).is_empty());
 }
 
+#[test]
+fn restarted_majority_keeps_the_transient_exchanges_while_a_node_may_be_partitioned() {
+    let mut world = World::new();
+    let third = NodeId(3);
+    world.run(begin(&world.topology, home(third, 1), false));
+    let was_down = |has_third: bool| {
+        let incarnation = |node| (node == THERE || has_third).then_some(Incarnation(2));
+        was_cluster_down(&world.topology, &[THERE, third], incarnation)
+    };
+    assert_eq!([false, true].map(was_down), [Some(false), Some(true)]);
+}
+
 /// The node was fenced before it served any client, so its earlier outage check no longer applies.
 #[test]
 fn node_that_is_fenced_at_startup_keeps_the_transient_exchanges() {

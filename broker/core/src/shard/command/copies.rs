@@ -1,12 +1,34 @@
-//! Lists the queues to which a batch adds messages.
+//! Lists the queues to which a batch adds messages, or which have missed messages.
 
+use bytes::BufMut;
+use warren_cluster_core::batch::Batch;
 use warren_cluster_core::machine::Copies;
 use warren_cluster_core::read::Reader;
 use warren_protocol::Properties;
 
-use super::{DEAD_LETTER, ENQUEUE, Queues, TTL};
+use super::{DEAD_LETTER, ENQUEUE, GAP_NOTICE, Queues, TTL};
 use crate::message::MessageParts;
 use crate::message::native::MqttPart;
+
+/// A gap notice has its tag and the ids of the queues.
+pub(crate) fn gap_notice(queues: &[u64]) -> Batch {
+    let mut batch = Batch::new(1 + size_of_val(queues));
+    batch.push(|out| {
+        out.put_u8(GAP_NOTICE);
+        queues.iter().for_each(|it| out.put_u64_le(*it));
+    });
+    batch
+}
+
+/// The queues of a gap notice, or `None` for any other batch.
+pub(crate) fn gap_in(commands: &[u8]) -> Option<Vec<Copies>> {
+    let ids = commands.strip_prefix(&[GAP_NOTICE])?.as_chunks().0.iter();
+    Some(Vec::from_iter(ids.map(|id| Copies {
+        key: u64::from_le_bytes(*id),
+        count: 0,
+        is_at_most_once: false,
+    })))
+}
 
 /// Returns `None` unless all commands are enqueues. Unlike [`super::decode`], this accepts a last
 /// command without its body, which the chunks of a large broadcast share until they are proposed.
@@ -51,6 +73,14 @@ mod tests {
     use super::super::{broadcast, encode_dead_letter, encode_enqueue};
     use super::*;
     use crate::ids::QueueId;
+
+    #[test]
+    fn gap_notice_lists_its_queues_and_has_no_messages() {
+        let notice = gap_notice(&[7, 9]);
+        let queues = gap_in(notice.payload()).expect("is a notice");
+        assert!(queues.iter().map(|it| it.key).eq([7, 9]));
+        assert!(copies_in(notice.payload()).is_none() && gap_in(&[ENQUEUE]).is_none());
+    }
 
     #[test]
     fn publishes_dead_letters_and_chunks_without_their_body_are_counted_per_queue() {

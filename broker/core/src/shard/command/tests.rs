@@ -92,6 +92,7 @@ fn commands_about_options_and_dead_messages_read_back() {
     let to = [(at, vec![queue]), (ShardId(4).into(), vec![queue, queue])];
     encode_route(&mut out, queue, id, b"head", &to);
     encode_arrived(&mut out, at, 77);
+    encode_withdraw(&mut out, at, 78);
     encode_configure(&mut out, Version(5), b"more", &[queue]);
     let bounds = BTreeMap::from([(0, 8), (255, 9)]);
     encode_delivery_marks(&mut out, queue, &bounds);
@@ -118,6 +119,8 @@ fn commands_about_options_and_dead_messages_read_back() {
 
     let arrived = DeadCommand::Arrived { at, upto: 77 };
     assert_eq!(decode(&mut reader), Ok(Command::Dead(arrived)));
+    let withdraw = DeadCommand::Withdraw { at, upto: 78 };
+    assert_eq!(decode(&mut reader), Ok(Command::Dead(withdraw)));
     let Ok(Command::Configure {
         options, queues, ..
     }) = decode(&mut reader)

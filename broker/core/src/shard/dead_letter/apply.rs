@@ -41,6 +41,7 @@ impl Shard {
                 self.post((queue, message), head, to, meta.time, context);
             }
             DeadCommand::Arrived { at, upto } => self.arrived(at, upto, context),
+            DeadCommand::Withdraw { at, upto } => self.withdraw(at, upto, context),
         }
     }
 
@@ -171,6 +172,35 @@ impl Shard {
             self.leader.activate(at, delivery);
         }
         self.forget_dropped(queue, context);
+    }
+
+    /// Makes corrupt messages unrouted again, so that they wait for a repair without delaying later
+    /// dead letters. Like any other corrupt message, they are discarded if their queue is deleted.
+    fn withdraw(&mut self, at: Target, upto: u64, context: &mut Context<'_, Effect>) {
+        self.leader.forwarding.notify();
+        for (queue, MessageId(id)) in self.outbox.withdraw(at, upto) {
+            let Some(slot) = self.slots.get_mut(queue) else {
+                continue;
+            };
+            self.saving.before(&mut slot.queue, id..=id, context);
+            if slot.queue.closed {
+                let leaving = (Leaving::Dead, self.saving.epoch());
+                self.backup.keep((&slot.queue, id..=id), leaving, context);
+                slot.queue.remove_dead(id, context.bodies);
+                let count = u64::from(self.leader.is_here());
+                self.counters.count_discards(queue, Discard::Corrupt, count);
+                self.forget_dropped(queue, context);
+                continue;
+            }
+            slot.queue.mark_unrouted(id);
+            if self.leader.is_here() {
+                if { slot.delivery.as_deref() }.is_some_and(Delivery::is_closing) {
+                    self.leader.forwarding.expedite(queue);
+                }
+                let urgency = Urgency::of(&slot.queue);
+                self.leader.forwarding.note_dead(urgency, queue, (id, id));
+            }
+        }
     }
 
     /// Removes the dead letters that have arrived, and the messages that have no others.

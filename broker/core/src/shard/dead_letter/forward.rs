@@ -13,10 +13,9 @@ use warren_cluster_core::machine::Context;
 
 use super::window::{BatchSize, SendWindow};
 use super::{CORRUPT_MILLIS, CROWDED_BYTES, Forwarding, Source};
-use crate::discards::Discard;
 use crate::ids::QueueId;
 use crate::shard::command::broadcast::BROADCAST_QUEUES;
-use crate::shard::command::{self, Target, WhenFull};
+use crate::shard::command::{self, Target, WITHDRAW_SINCE, WhenFull};
 use crate::shard::dead_letter::outbox::Outbox;
 use crate::shard::dead_letter::pending::{Unrouted, Urgency};
 use crate::shard::effect::{Effect, OutgoingDeadLetter};
@@ -28,8 +27,9 @@ const BATCH_BYTES_MIN: usize = 32 << 10;
 const BATCH_LEN_MAX: usize = 2048;
 /// A target that has not answered for this long counts as blocked.
 const SLOW_MILLIS: u64 = 1000;
-/// How long dead letters wait behind a corrupt one, whose body a node that is down may still have.
-const CORRUPT_MILLIS_MAX: u64 = 4 * CORRUPT_MILLIS;
+/// The dead letters per batch that a recent-history exchange stores. The node may have to copy each
+/// of them to many new bindings in one step.
+const HISTORY_LETTERS_MAX: usize = 128;
 /// The first pause after a target has refused a batch.
 const AGAIN_MILLIS: u64 = 5;
 /// The longest pause after a target has refused a batch.
@@ -60,8 +60,10 @@ pub(super) struct TargetSender {
     /// The end of the pause in which nothing is sent to the target.
     again: Option<Instant>,
     refusals: u32,
-    /// The end of the wait for corrupt bodies, for all of them together.
-    corrupt_until: Option<Instant>,
+    /// The pause is for a corrupt body, whose dead letter an older cluster cannot withdraw.
+    awaits_repair: bool,
+    /// The dead letters of the batch in flight that a recent-history exchange may store.
+    for_histories: Vec<OutgoingDeadLetter>,
     pub(super) parked: Unrouted,
     /// Formerly parked messages that are being routed, and those whose route is being logged.
     released: usize,
@@ -94,7 +96,7 @@ impl TargetSender {
 
     /// Ends the pause for a corrupt body. Returns whether there was one.
     pub(super) fn retry_corrupt(&mut self) -> bool {
-        self.corrupt_until.is_some() && self.again.take().is_some()
+        std::mem::take(&mut self.awaits_repair) && self.again.take().is_some()
     }
 }
 
@@ -219,15 +221,26 @@ impl Forwarding {
     /// Handles the outcome of a batch of dead letters.
     pub(super) fn end_batch(
         &mut self,
-        batch: u32,
-        stored: bool,
+        (batch, stored): (u32, bool),
+        source: &mut Source<'_>,
         context: &mut Context<'_, Effect>,
     ) {
         if let Some(target) = &self.in_flight.remove(&batch)
             && let Some(sender) = self.senders.get_mut(target)
             && let Some(sent) = sender.sent.take()
         {
-            if stored {
+            let letters = std::mem::take(&mut sender.for_histories);
+            if stored && !letters.is_empty() {
+                // The batch stays in flight, so that the next leader repeats the copies too.
+                let (from, batch) = (source.shard, source.batch_numbers.issue());
+                self.in_flight.insert(batch, *target);
+                sender.sent = Some(sent);
+                context.effects.push(Effect::StoredInHistory {
+                    from,
+                    batch,
+                    letters,
+                });
+            } else if stored {
                 (sender.arrived, sender.refusals) = (sent.upto, 0);
                 sender.reduced = sender
                     .reduced
@@ -369,10 +382,6 @@ impl Forwarding {
         source: &mut Source<'_>,
         context: &mut Context<'_, Effect>,
     ) -> (Vec<OutgoingDeadLetter>, u64) {
-        let now = context.now.mono;
-        sender
-            .corrupt_until
-            .take_if(|at| at.plus_millis(CORRUPT_MILLIS_MAX) <= now);
         let (mut letters, mut upto) = (Vec::new(), 0);
         let next = source.outbox.for_target(to, sender.arrived);
         for (number, letter) in next.take(sender.reduced.unwrap_or(BATCH_LEN_MAX)) {
@@ -395,34 +404,59 @@ impl Forwarding {
                 break;
             }
             let Some(message) = context.bodies.peek(place, len) else {
-                if context.bodies.want(queue.0, id, place, len) || !letters.is_empty() {
-                    break;
+                if !context.bodies.want(queue.0, id, place, len) && upto == 0 {
+                    Self::withdraw_corrupt(to, sender, source, context);
                 }
-                if *sender
-                    .corrupt_until
-                    .get_or_insert_with(|| now.plus_millis(CORRUPT_MILLIS_MAX))
-                    > now
-                {
-                    sender.again = Some(now.plus_millis(CORRUPT_MILLIS));
-                    break;
-                }
-                let count = letter.to.len() as u64;
-                source
-                    .counters
-                    .count_discards(queue, Discard::Corrupt, count);
-                (upto, sender.arrived) = (number, number);
-                continue;
+                break;
             };
             limit.bytes = limit.bytes.saturating_sub(size);
             limit.broadcast_queues = limit.broadcast_queues.saturating_sub(queues);
             upto = number;
-            letters.push(OutgoingDeadLetter {
+            let letter = OutgoingDeadLetter {
                 number,
                 queues: letter.to.clone(),
                 head: letter.head.clone(),
                 message: slot.queue.annotated(id, message),
-            });
+            };
+            if letter.head.starts_with(&OutgoingDeadLetter::HISTORY_HEAD) {
+                sender.for_histories.push(letter.clone());
+            }
+            letters.push(letter);
+            if sender.for_histories.len() == HISTORY_LETTERS_MAX {
+                break;
+            }
         }
         (letters, upto)
+    }
+
+    /// Withdraws the target's next dead letters whose bodies no reachable node has. A node that is
+    /// down may still have them, so they are never discarded.
+    fn withdraw_corrupt(
+        to: Target,
+        sender: &mut TargetSender,
+        source: &Source<'_>,
+        context: &mut Context<'_, Effect>,
+    ) {
+        if source.cluster_version < WITHDRAW_SINCE {
+            sender.awaits_repair = true;
+            sender.again = Some(context.now.mono.plus_millis(CORRUPT_MILLIS));
+            return;
+        }
+        let next = source.outbox.for_target(to, sender.arrived);
+        let corrupt = next.take(BATCH_LEN_MAX).map_while(|(number, letter)| {
+            let (queue, id) = (letter.queue, letter.message.0);
+            let message = source.slots.get(queue)?.queue.dead()?.messages.get(id)?;
+            let (place, len) = (message.place, message.len);
+            let is_readable = context.bodies.peek(place, len).is_some()
+                || context.bodies.want(queue.0, id, place, len);
+            (!is_readable).then_some(number)
+        });
+        if let Some(upto) = corrupt.last() {
+            sender.arrived = upto;
+            context
+                .proposals
+                .push(|out| command::encode_withdraw(out, to, upto));
+            context.urgent = true;
+        }
     }
 }

@@ -88,6 +88,7 @@ pub(super) struct Forwarding {
 /// The parts of the source shard that [`Forwarding`] works on.
 pub(super) struct Source<'a> {
     pub(super) shard: ShardId,
+    pub(super) cluster_version: u32,
     pub(super) slots: &'a Slots,
     pub(super) outbox: &'a Outbox,
     pub(super) counters: &'a mut Counters,
@@ -347,7 +348,7 @@ impl Forwarding {
                 node,
             } => self.look_up((queue, message), node, source, context),
             Input::Forwarded { batch, stored } => {
-                self.end_batch(batch, stored, context);
+                self.end_batch((batch, stored), source, context);
                 self.end_lookup(batch, stored, now);
             }
             _ => {}

@@ -10,7 +10,7 @@
 //!   epoch. Before [`EPOCH_NUMBERS_SINCE`], that relies on the time.
 //! - `dead_letters` is bounded by the leader's limit on dead letters in flight.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 
 use bytes::Bytes;
@@ -193,6 +193,27 @@ impl Outbox {
         } else if letters.len() * 8 < letters.capacity() {
             letters.shrink_to(letters.len() * 2);
         }
+        messages
+    }
+
+    /// Finds the messages that have a dead letter up to this number for a target, and removes their
+    /// dead letters for all targets.
+    pub(super) fn withdraw(&mut self, at: Target, upto: u64) -> BTreeSet<(QueueId, MessageId)> {
+        let first = self.for_target(at, 0).take_while(|it| it.0 <= upto);
+        let messages = BTreeSet::from_iter(first.map(|(_, it)| (it.queue, it.message)));
+        self.dead_letters.retain(|_, letters| {
+            letters.retain(|(_, letter)| {
+                let message = (letter.queue, letter.message);
+                let is_withdrawn = messages.contains(&message);
+                if is_withdrawn {
+                    self.len -= 1;
+                    self.bytes -= letter.bytes();
+                    self.left.remove(&message);
+                }
+                !is_withdrawn
+            });
+            !letters.is_empty()
+        });
         messages
     }
 

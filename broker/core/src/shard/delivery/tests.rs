@@ -298,6 +298,7 @@ fn show(effect: &Effect) -> String {
         Effect::Dropped { queue } => format!("dropped q{}", queue.0),
         Effect::Outdated { version } => format!("outdated by {}", version.0),
         Effect::RouteRequest(dead) => format!("died q{} {}", dead.queue.0, dead.id.0),
+        Effect::StoredInHistory { letters, .. } => format!("{} in a history", letters.len()),
         Effect::CatchUp { node, .. } => format!("lookup at {node}"),
         Effect::DeadLetters { to, letters, .. } => format!("{} letters to {to}", letters.len()),
     }

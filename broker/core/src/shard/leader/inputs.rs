@@ -44,6 +44,7 @@ impl Shard {
                         | Input::PostponeRouting { .. }
                         | Input::LookUp { .. }
                         | Input::ReadHeads(_)
+                        | Input::Copying { .. }
                         | Input::Forwarded { .. }
                 )
             };
@@ -117,8 +118,9 @@ impl Shard {
             Input::Route { .. }
             | Input::PostponeRouting { .. }
             | Input::LookUp { .. }
+            | Input::Copying { .. }
             | Input::Forwarded { .. } => {
-                self.handle_forwarding_input(&input, context);
+                self.handle_forwarding_input(input, context);
             }
             Input::Claim(claim) => self.handle_claim(claim, context),
             Input::Mqtt(input) => self.leader.mqtt.push(*input),
@@ -176,14 +178,16 @@ impl Shard {
         }
     }
 
-    fn handle_forwarding_input(&mut self, input: &Input, context: &mut Context<'_, Effect>) {
+    fn handle_forwarding_input(&mut self, input: Input, context: &mut Context<'_, Effect>) {
+        let totals = &mut self.counters.totals;
+        let Some(input) = self.leader.copies.handle(input, totals) else {
+            return;
+        };
         let (forwarding, mut source) = self.forwarding();
-        forwarding.handle(input, &mut source, context);
+        forwarding.handle(&input, &mut source, context);
         // Batch numbers are unique, so only dead-lettering or a replay knows it.
-        if let Input::Forwarded { batch, stored } = *input {
-            self.leader
-                .replays
-                .end_batch(batch, stored, &mut self.counters.totals);
+        if let Input::Forwarded { batch, .. } = input {
+            self.leader.replays.end_batch(batch);
         }
     }
 

@@ -102,6 +102,7 @@ impl Shard {
     pub(super) fn forwarding(&mut self) -> (&mut Forwarding, Source<'_>) {
         let source = Source {
             shard: self.options.shard,
+            cluster_version: self.versions.cluster,
             slots: &self.slots,
             outbox: &self.outbox,
             counters: &mut self.counters,

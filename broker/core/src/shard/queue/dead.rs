@@ -89,6 +89,13 @@ impl DeadMessages {
         Some(message)
     }
 
+    pub(super) fn mark_unrouted(&mut self, id: u64) {
+        if let Some(message) = self.messages.get_mut(id).filter(|it| it.is_routed()) {
+            message.flags &= !ROUTED;
+            self.unrouted += 1;
+        }
+    }
+
     /// Remembers a target that the queue's options no longer have.
     pub(super) fn leave(&mut self, target: &DeadLetterTarget) {
         let is_new = !self.former.contains(target);

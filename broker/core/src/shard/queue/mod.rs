@@ -566,6 +566,13 @@ impl Queue {
         true
     }
 
+    /// Reverts [`Self::mark_routed`].
+    pub(crate) fn mark_unrouted(&mut self, id: u64) {
+        if let Some(dead) = self.dead_mut() {
+            dead.mark_unrouted(id);
+        }
+    }
+
     /// Removes a routed dead message.
     pub(crate) fn remove_dead(&mut self, id: u64, bodies: &mut dyn Bodies) {
         if self.dead().is_none() {

@@ -10,7 +10,7 @@ use crate::definitions::{DeadLetterTarget, Deduplication, QueueOptions};
 use crate::ids::{MessageId, QueueId, SessionId, Token};
 use crate::shard::command::Target;
 use crate::shard::dead_letter::outbox::Outbox;
-use crate::shard::effect::Effect;
+use crate::shard::effect::{Effect, OutgoingDeadLetter};
 use crate::shard::input::{Input, QueueConfig};
 use crate::shard::rig::Rig;
 
@@ -194,47 +194,125 @@ fn sent(rig: &mut Rig) -> Vec<Bytes> {
     bodies
 }
 
+fn route(rig: &mut Rig, dead: Vec<(QueueId, MessageId)>, head: &'static [u8]) {
+    for (queue, message) in dead {
+        rig.input(Input::Route {
+            dropped: 0,
+            queue,
+            message,
+            head: Bytes::from_static(head),
+            to: [(ShardId(2).into(), vec![queue_of(1)])].into(),
+        });
+    }
+}
+
+/// The first of three dead letters has arrived, and the second one is corrupt.
+fn with_corrupt_dead_letter(cluster_version: u32) -> Rig {
+    let mut rig = Rig::new(true);
+    let queue = queue_of(0);
+    let config = QueueConfig {
+        cluster_version,
+        ..QueueConfig::default()
+    };
+    let other = queue_of(2);
+    rig.input(Input::Create {
+        queue: other,
+        config,
+    });
+    create(&mut rig, queue, QueueOptions::default());
+    for body in [b"a", b"b", b"c"] {
+        rig.publish(&[queue], None, body);
+    }
+    rig.commit();
+    let dead = asked(&mut rig);
+    rig.lose(queue, 2);
+    route(&mut rig, dead, b"");
+    rig.commit();
+    assert_eq!(sent(&mut rig), [b"a".as_slice()]);
+    rig
+}
+
+fn sent_after_an_hour(rig: &mut Rig) -> Vec<Bytes> {
+    let mut bodies = Vec::new();
+    for _ in 0..120 {
+        rig.pass(30_000);
+        rig.commit();
+        bodies.extend(sent(rig));
+    }
+    bodies
+}
+
 #[test]
-fn corrupt_dead_letter_waits_for_a_repair_for_a_limited_time() {
-    for comes_back in [true, false] {
-        let mut rig = Rig::new(true);
-        let queue = queue_of(0);
-        create(&mut rig, queue, QueueOptions::default());
-        for body in [b"a", b"b", b"c"] {
-            rig.publish(&[queue], None, body);
-        }
+fn corrupt_dead_letter_is_passed_by_later_ones_and_sent_after_its_repair() {
+    let mut rig = with_corrupt_dead_letter(6);
+    assert_eq!(sent_after_an_hour(&mut rig), [b"c".as_slice()]);
+    rig.begin_checkpoint();
+    let chunks = rig.step_checkpoint(1 << 20).expect("all at once");
+    let before = rig.dump();
+    rig.restart(&chunks, rig.applied);
+    assert_eq!(rig.dump(), before);
+    rig.commit();
+    rig.repair(queue_of(0), 2);
+    rig.commit();
+    let dead = asked(&mut rig);
+    route(&mut rig, dead, b"");
+    rig.commit();
+    assert_eq!(sent(&mut rig), [b"b".as_slice()]);
+    assert_eq!(rig.store.held.len(), 0);
+}
+
+#[test]
+fn corrupt_dead_letter_of_an_older_cluster_waits_for_its_repair() {
+    let mut rig = with_corrupt_dead_letter(5);
+    assert!(sent_after_an_hour(&mut rig).is_empty());
+    rig.repair(queue_of(0), 2);
+    rig.commit();
+    assert_eq!(sent(&mut rig), [b"b".as_slice(), b"c"]);
+    assert_eq!(rig.store.held.len(), 0);
+}
+
+#[test]
+fn corrupt_dead_letter_does_not_keep_its_deleted_queue_in_the_shard() {
+    let mut rig = with_corrupt_dead_letter(5);
+    rig.input(Input::Drop { queue: queue_of(0) });
+    rig.commit();
+    let config = QueueConfig {
+        cluster_version: 6,
+        ..QueueConfig::default()
+    };
+    let queue = queue_of(3);
+    rig.input(Input::Create { queue, config });
+    assert_eq!(sent_after_an_hour(&mut rig), [b"c".as_slice()]);
+    assert!(rig.shard.slots.get(queue_of(0)).is_none());
+    assert_eq!(rig.store.held.len(), 0);
+}
+
+#[test]
+fn dead_letters_for_a_history_stay_until_the_node_has_copied_them_in_small_batches() {
+    let mut rig = Rig::new(true);
+    create(&mut rig, queue_of(0), QueueOptions::default());
+    for _ in 0..200 {
+        rig.publish(&[queue_of(0)], None, b"x");
+    }
+    rig.commit();
+    let dead = asked(&mut rig);
+    route(&mut rig, dead, &OutgoingDeadLetter::HISTORY_HEAD);
+    rig.commit();
+    assert_eq!(sent(&mut rig).len(), 128);
+    assert_eq!(rig.store.held.len(), 200);
+    let Some(Effect::StoredInHistory { batch, .. }) = rig.effects.pop() else {
+        panic!("the node is not asked for copies");
+    };
+    let (parts, messages) = (2, 1);
+    rig.input(Input::Copying {
+        batch,
+        parts,
+        messages,
+    });
+    for (stored, left) in [(false, 200), (true, 72)] {
+        rig.input(Input::Forwarded { batch, stored });
         rig.commit();
-        let dead = asked(&mut rig);
-        assert_eq!(dead.len(), 3);
-        rig.lose(queue, 2);
-        for (queue, message) in dead {
-            rig.input(Input::Route {
-                dropped: 0,
-                queue,
-                message,
-                head: Bytes::new(),
-                to: [(ShardId(2).into(), vec![queue_of(1)])].into(),
-            });
-        }
-        rig.commit();
-        assert_eq!(sent(&mut rig), [b"a".as_slice()]);
-        assert_eq!(rig.store.held.len(), 2, "the others are there");
-        if comes_back {
-            rig.repair(queue, 2);
-            rig.commit();
-            assert_eq!(sent(&mut rig), [b"b".as_slice(), b"c"]);
-        } else {
-            let mut bodies = Vec::new();
-            let mut seconds = 0;
-            while bodies.is_empty() {
-                assert!(rig.pass(30_000), "it looks again");
-                seconds += 30;
-                rig.commit();
-                bodies = sent(&mut rig);
-            }
-            assert_eq!((bodies, seconds), (vec![Bytes::from_static(b"c")], 120));
-        }
-        assert_eq!(rig.store.held.len(), 0);
+        assert_eq!(rig.store.held.len(), left);
     }
 }
 

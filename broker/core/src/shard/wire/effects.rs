@@ -134,6 +134,7 @@ fn encode_effect(effect: &Effect, out: &mut SendBuffer) {
         | Effect::RouteRequest(_)
         | Effect::CatchUp { .. }
         | Effect::DeadLetters { .. }
+        | Effect::StoredInHistory { .. }
         | Effect::Copies { .. } => unreachable!("handled by the leader's own node"),
     }
 }

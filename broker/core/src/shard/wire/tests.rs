@@ -38,6 +38,20 @@ fn attach() -> Attach {
     }
 }
 
+fn recall(kind: DestinationKind, queue: Option<QueueId>, binding: Option<Version>) -> Input {
+    Input::Recall {
+        queue: QUEUE,
+        to: Recipient {
+            kind,
+            name: Bytes::from_static(b"there"),
+            queue,
+            binding,
+        },
+        requester: HOLDER.session,
+        token: TOKEN,
+    }
+}
+
 fn inputs() -> Vec<Input> {
     let (queue, holder, token) = (QUEUE, HOLDER, TOKEN);
     let requester = holder.session;
@@ -69,26 +83,10 @@ fn inputs() -> Vec<Input> {
             token,
         },
         Input::RemoveHolder { queue, holder },
-        Input::Recall {
-            queue,
-            to: Recipient {
-                kind: DestinationKind::Exchange,
-                name: Bytes::from_static(b"there"),
-                queue: None,
-            },
-            requester,
-            token,
-        },
-        Input::Recall {
-            queue,
-            to: Recipient {
-                kind: DestinationKind::Queue,
-                name: Bytes::from_static(b"there"),
-                queue: Some(queue),
-            },
-            requester,
-            token,
-        },
+        recall(DestinationKind::Exchange, None, None),
+        recall(DestinationKind::Exchange, None, Some(Version(9))),
+        recall(DestinationKind::Queue, Some(queue), None),
+        recall(DestinationKind::Queue, Some(queue), Some(Version(9))),
         Input::Credit {
             queue,
             holder,

@@ -232,6 +232,10 @@ impl Planner<'_> {
             algorithm,
             tags: wanted.tags.clone(),
             limits: self.user_limits(wanted, present),
+            generation: present.map_or_else(
+                || self.topology.new_user_generation(),
+                |it| it.row.generation,
+            ),
         };
         if let Some(user) = present {
             let same = user.row.password_hash == row.password_hash;

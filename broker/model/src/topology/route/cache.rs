@@ -107,8 +107,7 @@ impl RouteCache {
         if message.has_extra_keys() || exchange.len() > usize::from(u8::MAX) {
             let exchange = vhost.exchange_to_publish(exchange)?;
             check_delay(exchange, &message)?;
-            let walk = vhost.walk(exchange, &message, &mut out.destinations);
-            out.walked(&message, &walk);
+            vhost.walk_published(exchange, &message, out);
             return Ok(());
         }
         let hash = hash(exchange, routing_key);
@@ -120,8 +119,7 @@ impl RouteCache {
         }
         let found = vhost.exchange_to_publish(exchange)?;
         check_delay(found, &message)?;
-        let walk = vhost.walk(found, &message, &mut out.destinations);
-        out.walked(&message, &walk);
+        let walk = vhost.walk_published(found, &message, out);
         if walk.repeatable && out.destinations.len() <= DESTINATIONS_MAX {
             let slot = self.take_slot(hash, exchange, routing_key);
             slot.fill(vhost, &walk, &out.destinations);

@@ -1,7 +1,7 @@
 //! A state machine for tests, which keeps numbered values with bodies until they are dropped.
 //!
 //! Commands: put (u8 1, value u64, length u32, that many bytes, each the value's lowest byte) and
-//! drop (u8 2, id u64).
+//! drop (u8 2, id u64). A gap notice is u8 4 and one key u64.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -11,13 +11,16 @@ use bytes::{Buf, BufMut, Bytes};
 use crate::batch::{Batch, Outcome};
 use crate::ids::{BodyLocation, Index, Instant, NodeId, Term};
 use crate::machine::{
-    Admission, ApplyMeta, Bodies, CheckpointWriter, Context, LiveRef, Machine, Malformed,
+    Admission, ApplyMeta, Bodies, CheckpointWriter, Context, Copies, LiveRef, Machine, Malformed,
 };
 
 const PUT: u8 = 1;
 const DROP: u8 = 2;
 /// Adds a message that shares the body of the previous one.
 pub(super) const SHARE: u8 = 3;
+const GAP_NOTICE: u8 = 4;
+/// If a batch begins with this value, it counts as a copy for the queue with that key.
+pub(super) const SUBSCRIBED: u64 = u64::MAX - 1;
 pub(super) const KEY: u64 = 7;
 /// If a batch begins with this value, the leader stores only that value and refuses the others.
 pub(super) const LAST_THAT_FITS: u64 = u64::MAX;
@@ -121,6 +124,25 @@ impl<const RECONCILES: bool> Machine for Double<RECONCILES> {
     fn has_queues_of(&self, payload: &[u8]) -> bool {
         let mut values = self.values().into_iter();
         values.any(|it| payload.get(1..9) == Some(&it.to_le_bytes()))
+    }
+
+    fn copies(payload: &[u8]) -> Vec<Copies> {
+        let copies = Copies {
+            key: SUBSCRIBED,
+            count: 1,
+            is_at_most_once: false,
+        };
+        Vec::from_iter((payload.get(1..9) == Some(&SUBSCRIBED.to_le_bytes())).then_some(copies))
+    }
+
+    fn gap_notice(keys: &[u64]) -> Option<Batch> {
+        Some(Batch::of(
+            &[&[GAP_NOTICE][..], &keys[0].to_le_bytes()].concat(),
+        ))
+    }
+
+    fn is_gap_notice(payload: &[u8]) -> bool {
+        payload.starts_with(&[GAP_NOTICE])
     }
 
     fn blank(&self) -> Self {
