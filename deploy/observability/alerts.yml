@@ -162,7 +162,7 @@ groups:
       - alert: WarrenClientsRefused
         expr: |
           max by (namespace, job, kind) (warren_health_findings{
-            kind=~"connections-refused|publishes-refused|subscriptions-suspended"}) > 0
+            kind=~"connections-refused|publishes-refused|import-unfinished|subscriptions-suspended"}) > 0
         for: 15m
         labels: {severity: warning}
         annotations:

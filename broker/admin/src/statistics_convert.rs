@@ -1,8 +1,10 @@
 //! Converts cluster, queue and connection statistics to gRPC messages.
 
 use bytes::Bytes;
+use warren_broker_core::definitions::QueueKind;
 use warren_broker_core::endpoint::counters::Count;
 use warren_broker_core::interchange::arguments_text;
+use warren_broker_core::shard::command::MIGRATED_SINCE;
 use warren_broker_core::topology::{Queue, Vhost};
 
 use super::lists;
@@ -132,6 +134,9 @@ pub(super) fn queue(
         pending_dead_letters: levels.map_or(0, |it| it.dead),
         id: Some(queue.id().0),
         stored: levels.map(|it| it.published),
+        migrated: levels.map(|it| it.migrated).filter(|_| {
+            queue.row.kind != QueueKind::Stream && view.topology.cluster_version() >= MIGRATED_SINCE
+        }),
         has_capacity: levels.is_some_and(|it| it.has_capacity),
         unacked_bytes: levels.map_or(0, |it| it.unacked_bytes()),
         in_memory: shard.is_unlogged(),

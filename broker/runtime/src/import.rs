@@ -8,6 +8,7 @@
 //! - From then on the import runs to completion while there is a majority, even if the caller
 //!   disconnects.
 
+mod kept_queues;
 mod parts;
 mod sessions_in_use;
 
@@ -28,6 +29,7 @@ use warren_broker_core::topology::object_limits::NewObjects;
 use warren_cluster::task::{BoxFuture, spawn_blocking};
 use warren_cluster_core::rows::{Committed, Write};
 
+pub(crate) use self::kept_queues::KeptQueues;
 pub use self::parts::LaterParts;
 pub(crate) use self::parts::LoadPart;
 pub use self::sessions_in_use::SessionsInUse;
@@ -149,6 +151,8 @@ async fn import_and_record(
     options: ImportOptions,
     listener: &Listener,
 ) -> Result<Outcome, ImportError> {
+    let is_restore = options.resets && !options.dry_run;
+    let _kept = is_restore.then(|| KeptQueues::keep(broker));
     let outcome = parts::commit_all(permit, broker, definitions, options, listener).await;
     let event = Event::new("definitions", "import").with("prune", options.prune);
     let event = match &outcome {
@@ -169,12 +173,13 @@ async fn import_and_record(
     Ok(outcome)
 }
 
-/// Only the first part has a `permit`. Later parts continue without a listener.
+/// Only the first part has a `permit`. Later parts continue without a listener. With `is_partial`,
+/// more parts follow.
 async fn plan_and_commit(
     mut permit: Option<BoxFuture<'_, Result<(), Status>>>,
     broker: &Arc<Broker>,
     mut definitions: Arc<Definitions>,
-    options: ImportOptions,
+    (options, is_partial): (ImportOptions, bool),
     listener: &mut Listener,
 ) -> Result<Outcome, ImportError> {
     let mut sessions = SessionsInUse::default();
@@ -186,7 +191,8 @@ async fn plan_and_commit(
         if definitions.origin.is_some() {
             sessions.mark(broker, &mut definitions).await;
         }
-        let plan = planned(broker, topology, Arc::clone(&definitions), options).await?;
+        let file = Arc::clone(&definitions);
+        let plan = planned(broker, topology, file, (options, is_partial)).await?;
         // Later parts are checked in advance. The internal queues that earlier parts have created
         // must not stop the restore halfway.
         if is_first_part {
@@ -224,7 +230,7 @@ async fn planned(
     broker: &Arc<Broker>,
     topology: Arc<Topology>,
     definitions: Arc<Definitions>,
-    options: ImportOptions,
+    (options, is_partial): (ImportOptions, bool),
 ) -> Result<Plan, ImportError> {
     let broker = Arc::clone(broker);
     let planned = spawn_blocking(move || {
@@ -233,6 +239,7 @@ async fn planned(
             resets: options.prune || options.resets,
             strict: options.strict,
             links: options.links,
+            is_partial,
             home: broker.home(),
             random: random(),
             shards: &*broker,

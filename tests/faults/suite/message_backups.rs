@@ -36,6 +36,7 @@ pub(crate) const TESTS: crate::Tests = crate::Tests {
         backup_under_load_restores_every_message_on_one_node_and_on_five,
         restored_messages_keep_their_properties_expiry_and_delay,
         corrupt_pack_wrong_key_and_failed_backup_are_reported_and_lose_nothing,
+        new_backup_stores_the_messages_of_a_corrupt_pack_again,
         stopped_node_ends_its_backup_and_deletes_the_files_at_its_next_start,
         mqtt::mqtt_sessions_and_retained_messages_survive_a_kill_and_a_restore,
         mqtt::restore_of_one_queue_keeps_the_expiry_and_the_will_of_only_its_session,
@@ -44,6 +45,7 @@ pub(crate) const TESTS: crate::Tests = crate::Tests {
         restores::restored_links_keep_their_position_and_upstream_queue_under_another_name,
         restores::links_of_several_definitions_files_start_after_the_last_file,
         restores::dead_letters_of_a_restore_are_counted_and_do_not_shift_stream_offsets,
+        restores::neither_a_length_limit_nor_an_expiry_discards_restored_messages,
         restores::second_backup_is_not_restored_on_top_and_a_purge_allows_a_new_restore,
         restores::shifted_stream_is_reported_although_it_has_all_stored_offsets,
         restores::restore_continues_after_a_memory_alarm_that_its_own_buffers_cause,
@@ -422,6 +424,24 @@ pub(crate) fn corrupt_pack_wrong_key_and_failed_backup_are_reported_and_lose_not
     ensure!(packs(&backups)? == before && metric(&node, "warren_backup_failed_total")? == 1.0);
     done(&node, &["backup", "verify", &name])?;
     ensure!(drain(runtime, &node, "q")?.into_iter().eq(0..BACKLOG));
+    running.stop()
+}
+
+pub(crate) fn new_backup_stores_the_messages_of_a_corrupt_pack_again(
+    context: &Context,
+    runtime: &Runtime,
+) -> Result<()> {
+    let backups = Folder::new("rotten-backups")?;
+    let node = node(context, "backup-rotten", &backups)?;
+    let running = node.start()?;
+    fill(runtime, &node, "q", 0..BACKLOG)?;
+    let (first, _) = back_up(&node)?;
+    flip_byte(&packs(&backups)?.pop().context("no pack")?, 2_000_000)?;
+    let (second, _) = back_up(&node)?;
+    done(&node, &["backup", "verify", &second])?;
+    let jobs = done(&node, &["backup", "jobs", "--json"])?;
+    ensure!(jobs.contains(&format!("{first} lacks")), "{jobs}");
+    ensure!(back_up(&node)?.1["added_bytes"] == 0);
     running.stop()
 }
 

@@ -256,6 +256,7 @@ fn summarize(job: &proto::BackupJob) -> std::io::Result<()> {
     } else {
         "restored"
     };
+    // Only servers before version 0.6 discard messages.
     let restored = job.done - job.skipped - job.discarded;
     let (total, queues) = (job.messages, job.queues);
     lines.push(format!(

@@ -67,6 +67,7 @@ impl Turns {
             record.destination.map(|it| [it.id, it.stored]),
             totals(self.earlier),
             self.latest.map(totals),
+            record.destination.and_then(|it| it.migrated),
         ])
     }
 
@@ -82,7 +83,11 @@ impl Turns {
                 backlog: value[2].as_u64(),
                 was_shared: value[3].as_bool()?,
                 is_count_lost: value[4].as_bool()?,
-                destination: pair(5).map(|(id, stored)| Baseline { id, stored }),
+                destination: pair(5).map(|(id, stored)| Baseline {
+                    id,
+                    stored,
+                    migrated: value[8].as_u64(),
+                }),
             },
             earlier: totals(pair(6)?),
             latest: pair(7).map(totals),
@@ -200,7 +205,11 @@ mod tests {
         let mut ledger = Ledger::default();
         let record = |backlog| Record {
             backlog: Some(backlog),
-            destination: Some(Baseline { id: 7, stored: 1 }),
+            destination: Some(Baseline {
+                id: 7,
+                stored: 1,
+                migrated: Some(1),
+            }),
             ..Record::default()
         };
         assert_eq!(ledger.begin(&key(0), record(5)), 1);

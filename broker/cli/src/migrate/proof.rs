@@ -2,10 +2,11 @@
 //!
 //! Three parties count independently. The origin reports its backlog at the start, the shovel
 //! counts each message before it acknowledges it, and a destination queue of this cluster counts
-//! the messages that it stores. Duplicates, and publishers that have switched, only raise the later
-//! figures, so `backlog <= moved <= arrived` must hold.
+//! the moved messages that it stores. Duplicates only raise the later figures, so
+//! `backlog <= moved <= arrived` must hold.
 //!
-//! Invariant: a queue is verified only if every figure is known.
+//! Invariant: a queue is verified only if every figure is known, and if no message of a publisher
+//! that has switched can have taken the place of a moved one.
 
 use super::local::Direction;
 use super::queues::Queue;
@@ -61,7 +62,7 @@ impl Evidence<'_> {
         let is_held = self.destination.is_some_and(|it| it.1.holds)
             && !self.is_replaced()
             && (1..=*held).contains(&shortfall);
-        let mut note = self.backlog_note();
+        let mut note = self.shared_backlog_note();
         if is_held {
             *held -= shortfall;
             note = Some(format!(
@@ -90,7 +91,7 @@ impl Evidence<'_> {
     /// If the origin still has the session, its messages would not have expired there.
     pub(super) fn judge_ended(&self, is_at_origin: bool) -> Option<Proof> {
         let has_ended = self.destination.is_none() || self.is_replaced();
-        let is_complete = self.moved().is_some() && self.backlog_difference().is_none();
+        let is_complete = self.moved().is_some() && self.missing_backlog().is_none();
         let reason = (is_at_origin && self.moved() != Some(0)).then(|| {
             format!(
                 "its MQTT session has ended or expired, possibly with unread moved messages, \
@@ -128,8 +129,31 @@ impl Evidence<'_> {
             || self.totals.is_some_and(|it| it.destination_losses > 0)
     }
 
-    /// The messages that the present destination queue has stored since the start.
+    /// The moved messages that the present destination queue has stored. `None` if it does not
+    /// count them, or if some may have come through the holding queue.
+    fn arrived_directly(&self) -> Option<u64> {
+        let (queue, settings) = self.destination?;
+        let before = self.complete_record()?.destination?;
+        let earlier = before.migrated? * u64::from(queue.id? == before.id);
+        let arrived = queue.migrated?.saturating_sub(earlier);
+        (!settings.holds || Some(arrived) >= self.moved()).then_some(arrived)
+    }
+
     fn arrived(&self) -> Option<u64> {
+        self.arrived_directly().or_else(|| self.stored())
+    }
+
+    /// Whether [`Self::arrived`] includes the messages of other publishers, which can hide a loss.
+    fn counts_other_messages(&self) -> bool {
+        let is_stream = self.destination.is_some_and(|it| it.0.is_stream);
+        !is_stream
+            && self.arrived_directly().is_none()
+            && self.moved() != Some(0)
+            && self.stored() > self.moved()
+    }
+
+    /// All messages that the present destination queue has stored since the start.
+    fn stored(&self) -> Option<u64> {
         let Some((queue, _)) = self.destination else {
             return Some(0);
         };
@@ -163,29 +187,42 @@ impl Evidence<'_> {
         (arrived < moved).then(|| format!("{moved} messages have left, but {cause}"))
     }
 
-    /// The part of the first backlog that the shovel has not moved, and whether that is expected.
-    fn unmoved_backlog(&self) -> Option<(u64, bool)> {
-        let record = self.record?;
-        let unmoved = record.backlog?.saturating_sub(self.moved()?);
-        let is_expected =
-            record.was_shared || self.origin.is_some_and(|it| it.1.removes_messages());
-        (unmoved > 0).then_some((unmoved, is_expected))
+    /// The part of the first backlog that the shovel has not moved.
+    fn unmoved_backlog(&self) -> Option<u64> {
+        let unmoved = self.record?.backlog?.saturating_sub(self.moved()?);
+        (unmoved > 0).then_some(unmoved)
+    }
+
+    /// Like [`Self::unmoved_backlog`], unless the origin's own consumers were taking messages.
+    fn missing_backlog(&self) -> Option<u64> {
+        let was_shared = self.record?.was_shared;
+        self.unmoved_backlog().filter(|_| !was_shared)
     }
 
     fn backlog_difference(&self) -> Option<String> {
-        let (unmoved, _) = self.unmoved_backlog().filter(|it| !it.1)?;
+        let may_be_removed = self.origin.is_some_and(|it| it.1.removes_messages());
+        let missing = self.missing_backlog().filter(|_| !may_be_removed)?;
         Some(format!(
-            "{unmoved} messages of its backlog have left {} without being moved; they were purged \
+            "{missing} messages of its backlog have left {} without being moved; they were purged \
              or deleted, have expired, or were taken by another client",
             self.direction.origin()
         ))
     }
 
-    fn backlog_note(&self) -> Option<String> {
-        let (unmoved, _) = self.unmoved_backlog()?;
+    fn backlog_doubt(&self) -> Option<String> {
+        let missing = self.missing_backlog()?;
         Some(format!(
-            "{unmoved} messages of its backlog were not moved, which its consumers, time to live \
-             or length limit in {} can explain",
+            "{missing} messages of its backlog were not moved; its time to live or length limit in \
+             {} may have removed them, but so may a purge or another client",
+            self.direction.origin()
+        ))
+    }
+
+    fn shared_backlog_note(&self) -> Option<String> {
+        let unmoved = self.unmoved_backlog()?;
+        Some(format!(
+            "{unmoved} messages of its backlog were not moved, which its consumers in {} can \
+             explain",
             self.direction.origin()
         ))
     }
@@ -213,10 +250,15 @@ impl Evidence<'_> {
                 "the destination queue was deleted or has expired, possibly with moved messages"
             }
             _ if self.arrived().is_none() => "the destination queue's count is unknown",
+            _ if self.counts_other_messages() => {
+                "the destination queue cannot tell the moved messages from those of its \
+                 publishers, because it has held some, or because a node ran version 0.5.0 or \
+                 earlier"
+            }
             _ if self.may_have_dropped() => {
                 "the destination queue has a lower length limit, and may have dropped messages"
             }
-            _ => return None,
+            _ => return self.backlog_doubt(),
         };
         Some(reason.to_owned())
     }
@@ -224,7 +266,7 @@ impl Evidence<'_> {
     /// A queue does not report whether its missing messages were consumed or dropped.
     fn may_have_dropped(&self) -> bool {
         let (Some((_, origin)), Some((queue, settings)), Some(arrived)) =
-            (self.origin, self.destination, self.arrived())
+            (self.origin, self.destination, self.stored())
         else {
             return false;
         };
@@ -257,6 +299,7 @@ mod tests {
             let destination = Queue {
                 id: Some(1),
                 stored: Some(107),
+                migrated: Some(102),
                 messages: Some(0),
                 ..Queue::default()
             };
@@ -264,7 +307,11 @@ mod tests {
                 direction: Direction::In,
                 record: Some(Record {
                     backlog: Some(100),
-                    destination: Some(Baseline { id: 1, stored: 7 }),
+                    destination: Some(Baseline {
+                        id: 1,
+                        stored: 7,
+                        migrated: Some(2),
+                    }),
                     ..Record::default()
                 }),
                 totals: Some(LinkTotals {
@@ -320,12 +367,32 @@ mod tests {
 
     #[test]
     fn queue_is_verified_only_if_at_least_as_many_messages_arrived_as_left() {
-        let with = |stored| judged(|it| it.destination().0.stored = Some(stored));
-        assert_eq!(with(107), (Verified, Some(100), Some(100)));
-        assert_eq!(with(150), (Verified, Some(100), Some(143)));
-        assert_eq!(with(106), (Different, Some(100), Some(99)));
+        let with = |migrated| {
+            judged(|it| {
+                it.destination().0.stored = Some(500);
+                it.destination().0.migrated = Some(migrated);
+            })
+        };
+        assert_eq!(with(102), (Verified, Some(100), Some(100)));
+        assert_eq!(with(145), (Verified, Some(100), Some(143)));
+        assert_eq!(with(101), (Different, Some(100), Some(99)));
         // A forced recovery can take a queue back to before the start.
-        assert_eq!(with(3), (Different, Some(100), Some(0)));
+        assert_eq!(with(1), (Different, Some(100), Some(0)));
+    }
+
+    #[test]
+    fn total_count_verifies_a_queue_only_without_other_publishers() {
+        for (migrated, holds) in [(None, false), (Some(50), true)] {
+            let with = |stored| {
+                let verdict = judged(|it| {
+                    let (queue, settings) = it.destination();
+                    (queue.stored, queue.migrated, settings.holds) =
+                        (Some(stored), migrated, holds);
+                });
+                verdict.0
+            };
+            assert_eq!([106, 107, 108].map(with), [Different, Verified, Unverified]);
+        }
     }
 
     #[test]
@@ -333,12 +400,12 @@ mod tests {
         assert_eq!(judged(|it| it.destination = None).0, Different);
         let replaced = |stored, moved| {
             judged(|it| {
-                (it.destination().0.id, it.destination().0.stored) = (Some(2), Some(stored));
+                (it.destination().0.id, it.destination().0.migrated) = (Some(2), Some(stored));
                 (it.totals().forwarded, it.record().backlog) = (moved, Some(0));
             })
         };
         assert_eq!(replaced(40, 100), (Different, Some(100), Some(40)));
-        // Publishers that have switched can make up for the lost messages.
+        // Duplicates can make up for the lost messages.
         assert_eq!(replaced(500, 100).0, Unverified);
         assert_eq!(replaced(0, 0).0, Verified);
     }
@@ -385,7 +452,8 @@ mod tests {
         let lost = judged(|it| it.record().is_count_lost = true);
         assert_eq!(lost, (Unverified, None, None));
         assert_eq!(judged(|it| it.totals = None), (Unverified, None, Some(100)));
-        let silent = judged(|it| it.destination().0.stored = None);
+        let silent =
+            judged(|it| (it.destination().0.stored, it.destination().0.migrated) = (None, None));
         assert_eq!(silent, (Unverified, Some(100), None));
         assert_eq!(judged(|it| it.record().backlog = None).0, Unverified);
         assert_eq!(judged(|it| it.record().destination = None).0, Unverified);
@@ -394,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn backlog_that_vanishes_at_the_origin_is_a_difference_unless_something_explains_it() {
+    fn backlog_that_vanishes_at_the_origin_is_verified_only_if_it_had_consumers() {
         let with = |change: fn(&mut Case)| {
             let verdict = judged(|it| {
                 it.record().backlog = Some(101);
@@ -405,13 +473,18 @@ mod tests {
         assert_eq!(with(|_| {}), Different);
         assert_eq!(with(|it| it.origin = None), Different);
         assert_eq!(with(|it| it.record().was_shared = true), Verified);
-        assert_eq!(with(|it| it.origin().1.has_message_ttl = true), Verified);
+        assert_eq!(with(|it| it.origin().1.has_message_ttl = true), Unverified);
+        assert_eq!(
+            with(|it| it.origin().1.has_dead_letter_exchange = true),
+            Unverified
+        );
     }
 
     #[test]
     fn held_messages_explain_the_shortfall_of_only_one_holding_queue() {
         let mut case = Case::new();
         (case.destination().0.stored, case.held) = (Some(77), 40);
+        case.destination().0.migrated = Some(72);
         assert_eq!(case.judge().0, Different);
         case.destination().1.holds = true;
         assert_eq!((case.judge().0, case.held), (Verified, 10));

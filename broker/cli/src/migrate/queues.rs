@@ -30,6 +30,8 @@ pub(super) struct Queue {
     pub(super) id: Option<u64>,
     /// All messages that the queue has ever stored. Only this cluster reports them.
     pub(super) stored: Option<u64>,
+    /// The part of `stored` that migrations have moved directly into the queue.
+    pub(super) migrated: Option<u64>,
     pub(super) arguments: Value,
     pub(super) policy: String,
     pub(super) operator_policy: String,
@@ -71,6 +73,7 @@ impl Queue {
             consumers: queue.counts.map(|it| it.consumers.into()),
             id: status.id,
             stored: status.stored,
+            migrated: status.migrated,
             policy: queue.policy.clone(),
             operator_policy: queue.operator_policy.clone(),
             is_quorum: queue.kind == "quorum",

@@ -30,12 +30,16 @@ pub(super) struct Record {
 pub(super) struct Baseline {
     pub(super) id: u64,
     pub(super) stored: u64,
+    pub(super) migrated: Option<u64>,
 }
 
 impl Baseline {
     pub(super) fn of(queue: &Queue) -> Option<Self> {
-        let (id, stored) = queue.id.zip(queue.stored)?;
-        Some(Self { id, stored })
+        Some(Self {
+            id: queue.id?,
+            stored: queue.stored?,
+            migrated: queue.migrated,
+        })
     }
 }
 
@@ -77,6 +81,7 @@ impl Record {
             "shared": self.was_shared,
             "destination_id": self.destination.map(|it| it.id),
             "destination_stored": self.destination.map(|it| it.stored),
+            "destination_migrated": self.destination.and_then(|it| it.migrated),
             "count_lost": self.is_count_lost,
         })
     }
@@ -88,7 +93,11 @@ impl Record {
         let record = Self {
             backlog: number("backlog"),
             was_shared: value["shared"].as_bool()?,
-            destination: destination.map(|(id, stored)| Baseline { id, stored }),
+            destination: destination.map(|(id, stored)| Baseline {
+                id,
+                stored,
+                migrated: number("destination_migrated"),
+            }),
             is_count_lost: value["count_lost"].as_bool()?,
         };
         Some(((text("vhost")?, text("queue")?), record))
@@ -104,7 +113,11 @@ mod tests {
     fn record(stored: u64) -> Record {
         Record {
             backlog: Some(5),
-            destination: Some(Baseline { id: 7, stored }),
+            destination: Some(Baseline {
+                id: 7,
+                stored,
+                migrated: Some(1),
+            }),
             ..Record::default()
         }
     }

@@ -84,6 +84,9 @@ impl<P> Client<P> {
             self.endpoint.block_publish(cx);
             return false;
         }
+        if self.endpoint.awaits_import(publish.exchange, cx) {
+            return false;
+        }
         let address = (publish.exchange, publish.routing_key);
         if self.endpoint.asks_backend()
             && self

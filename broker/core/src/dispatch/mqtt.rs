@@ -143,6 +143,11 @@ impl SessionStore {
         self.send(self.retained, request, token, work);
     }
 
+    /// Asks the queue of a subscription when its messages from `first` on expire.
+    pub fn lifetimes(&self, queue: Destination, first: MessageId, token: Token, work: &mut Work) {
+        self.send(queue, MqttRequest::Lifetimes(first), token, work);
+    }
+
     /// Reads a page of retained messages. `after` is empty for the first page.
     pub fn read_retained(
         &self,

@@ -34,12 +34,14 @@ use super::{Endpoint, Env};
 use crate::auth::access::{Access, Resource};
 use crate::auth::need::Need;
 use crate::auth::subject::Subject;
+use crate::definitions::QueueKind;
 use crate::definitions::RowStore;
 use crate::dispatch::work::Work;
 use crate::exception::Exception;
 use crate::ids::{SessionId, Token};
 use crate::message;
 use crate::operations::limits;
+use crate::shard::command::MIGRATED_SINCE;
 use crate::shard::effect::{Delivered, Effect};
 use crate::shard::input::Verdict;
 use crate::topology::Topology;
@@ -66,6 +68,8 @@ pub struct NewMessage {
     /// The exchange and routing key that consumers and dead-lettering see, if they differ from
     /// those of the publish.
     pub stored_address: Option<(ShortString, ShortString)>,
+    /// A migration moves the message into the queue that `routing_key` names.
+    pub is_migrated: bool,
     /// The message's properties in the stored format.
     pub properties: Bytes,
     /// The native part of a message that is moved or replayed. Other messages have none.
@@ -369,6 +373,9 @@ impl InternalSession {
             }
             Request::Publish { message, .. } => {
                 let key = message.routing_key.as_bytes();
+                if endpoint.awaits_import(message.exchange.as_bytes(), cx) {
+                    return true;
+                }
                 if !endpoint.names_queue(message.exchange.as_bytes(), cx) {
                     return false;
                 }
@@ -413,6 +420,11 @@ impl InternalSession {
         let properties = rewritten
             .as_deref()
             .map_or(properties, Properties::from_raw);
+        let vhost = cx.env.topology.vhost(endpoint.vhost_name());
+        let queue = vhost.and_then(|it| it.queue(routing_key));
+        producer.is_migrating = message.is_migrated
+            && cx.env.topology.cluster_version() >= MIGRATED_SINCE
+            && queue.is_some_and(|it| it.row.kind != QueueKind::Stream);
         let routed = match &message.stored_address {
             Some((exchange, routing_key)) => {
                 let mut copy = publish.parts(properties.as_bytes(), body);

@@ -66,7 +66,9 @@ impl From<Verdict> for Outcome {
     fn from(verdict: Verdict) -> Self {
         match verdict {
             Verdict::Ack => Self::Acknowledged,
-            Verdict::Requeue { .. } | Verdict::Unsent => Self::Requeued,
+            Verdict::Requeue { .. } | Verdict::Unsent | Verdict::Withheld | Verdict::TooLarge => {
+                Self::Requeued
+            }
             Verdict::Reject => Self::Rejected,
         }
     }

@@ -25,6 +25,7 @@ use crate::message::amqp10::{self, CORRELATION_ID, RESPONSE_TOPIC};
 use crate::message::native::{AMQP_1_0, MqttPart};
 use crate::message::{self, MessageParts};
 use crate::shard::command::TTL_MILLIS_MAX;
+use crate::shard::mqtt::SKEW_MILLIS;
 use crate::topology::route::for_each_extra_key;
 
 /// The maximum size of a message's topic and properties. Their AMQP form must fit into one frame.
@@ -33,8 +34,6 @@ const HAS_ARRIVAL: u8 = 0b100;
 const HAS_LONG_TOPIC: u8 = 0b1000;
 /// The maximum number of levels in a topic, which bounds the cost of routing.
 const LEVELS_MAX: usize = KEY_BYTES_MAX + 1;
-/// The difference between the clocks of healthy nodes (rule 12).
-const SKEW_MILLIS: u64 = 500;
 
 /// The content type of a body that consists of encoded AMQP 1.0 sections.
 const ENCODED_CONTENT: &str = "message/vnd.rabbitmq.amqp";

@@ -12,6 +12,7 @@ use warren_protocol::mqtt::{Properties, Property, Publish, QoS, Version, topic};
 
 use super::acknowledge::StepLog;
 use super::convert::{Buffers, StoredMessage};
+use super::expiry::has_expired;
 use super::keys::{self, KEY_BYTES_MAX};
 use super::subscriptions::{Names, Subscription, SubscriptionTable};
 use super::suspended::{Suspended, WITHHELD_MAX};
@@ -28,7 +29,7 @@ use crate::endpoint::context::StepContext;
 use crate::ids::MessageId;
 use crate::message::native;
 use crate::shard::effect::Delivered;
-use crate::shard::input::Verdict;
+use crate::shard::input::{SET_ASIDE_SINCE, Verdict};
 use crate::shard::mqtt::{PacketStep, RETAINED_MAX, RetainedDelivery};
 
 /// The consumer tag at the session's queue.
@@ -74,9 +75,7 @@ struct Plan {
     /// The message is in flight already, so only its new tag is recorded.
     is_repeat: bool,
     /// The message is not written, but returned to its queue.
-    is_expired: bool,
-    /// The message is neither written nor settled, because its subscription is suspended.
-    is_withheld: bool,
+    returned: Option<Verdict>,
     /// The message comes from the store of retained messages.
     is_retained: bool,
 }
@@ -136,12 +135,20 @@ impl MqttSession {
         }
     }
 
-    /// Returns expired messages to their queues, whose leaders count or dead-letter them. A leader
-    /// redelivers a message that has not expired by the cluster's time (rule 12).
-    #[inline]
-    pub(super) fn requeue_expired(&mut self, cx: &mut StepContext<'_, '_>) {
-        let verdict = Verdict::Unsent;
-        for tag in std::mem::take(&mut self.window.expired) {
+    /// Returns messages to their queues, whose leaders keep, count or dead-letter them.
+    #[cold]
+    pub(super) fn return_unwritten(&mut self, cx: &mut StepContext<'_, '_>) {
+        let can_set_aside = cx.env.topology.cluster_version() >= SET_ASIDE_SINCE;
+        for (tag, mut verdict) in std::mem::take(&mut self.window.returned) {
+            match (verdict, &mut self.suspended) {
+                (Verdict::Withheld, _) if !can_set_aside => continue,
+                (Verdict::Withheld, Some(suspended)) => suspended.unsettled -= 1,
+                (Verdict::TooLarge, _) if !can_set_aside => {
+                    self.client.endpoint.counters().discards[Discard::PacketTooLarge] += 1;
+                    verdict = Verdict::Ack;
+                }
+                _ => {}
+            }
             self.channel.settle(tag, verdict, &mut self.client, cx);
         }
     }
@@ -171,7 +178,7 @@ impl Encoder for Deliverer<'_> {
             return admission;
         }
         let admission = self.plan(Source::Session(next), &next.message);
-        if admission == Admission::Hold || self.plan.is_expired || self.plan.is_withheld {
+        if admission == Admission::Hold || self.plan.returned.is_some() {
             return admission;
         }
         self.window.note_sent(next.id);
@@ -225,15 +232,21 @@ impl Deliverer<'_> {
     #[inline]
     pub(super) fn plan(&mut self, source: Source<'_>, message: &Bytes) -> Admission {
         let stored = StoredMessage::new(parts(message));
-        self.plan.is_withheld = false;
-        self.plan.is_expired = match source {
-            Source::Session(it) | Source::Group(_, it) => {
-                !it.redelivered && stored.seems_expired(self.clock)
-            }
-            Source::Retained(_) | Source::Resent(_) => false,
+        self.plan.returned = None;
+        let queued = match source {
+            Source::Session(it) => Some((SESSION_TAG.as_bytes(), it)),
+            Source::Group(tag, it) => Some((tag, it)),
+            Source::Retained(_) | Source::Resent(_) => None,
         };
-        if self.plan.is_expired {
-            return Admission::Write;
+        if let Some((tag, it)) = queued
+            && !it.redelivered
+            && stored.seems_expired(self.clock)
+        {
+            match has_expired(&mut self.window.expiry_check, (tag, it.id), (self.clock)()) {
+                None => return Admission::Hold,
+                Some(true) => return self.plan_return(Verdict::Unsent),
+                Some(false) => {}
+            }
         }
         let mut plan = match self.apply_subscriptions(source, &stored) {
             Ok(plan) => plan,
@@ -262,6 +275,9 @@ impl Deliverer<'_> {
         }
         if plan.packet(self.buffers, message).size(self.terms.version) > self.terms.packet_bytes_max
         {
+            if let Source::Group(..) = source {
+                return self.plan_return(Verdict::TooLarge);
+            }
             self.too_large += 1;
             return Admission::Skip;
         }
@@ -270,6 +286,11 @@ impl Deliverer<'_> {
             QoS::AtMostOnce => Admission::WriteSettled,
             _ => Admission::Write,
         }
+    }
+
+    fn plan_return(&mut self, verdict: Verdict) -> Admission {
+        self.plan.returned = Some(verdict);
+        Admission::Write
     }
 
     #[inline]
@@ -392,18 +413,19 @@ impl Deliverer<'_> {
                 key: stored.parts.routing_key,
                 is_foreign,
             };
+            let mut is_withheld = false;
             for names in extra.chain([own]) {
-                let is_withheld = &mut self.plan.is_withheld;
                 suspended
                     .subscriptions
-                    .for_each_match(names, |_| *is_withheld = true);
+                    .for_each_match(names, |_| is_withheld = true);
             }
-            if self.plan.is_withheld {
-                if suspended.withheld >= WITHHELD_MAX {
+            if is_withheld {
+                if suspended.unsettled >= WITHHELD_MAX {
                     return Err(Admission::Hold);
                 }
-                suspended.withheld += 1;
-                return Err(Admission::Write);
+                suspended.unsettled += 1;
+                suspended.has_withheld = true;
+                return Err(self.plan_return(Verdict::Withheld));
             }
         }
         let is_sent = self.unmatched.get_or_insert_default().is_sent(delivered);
@@ -423,11 +445,8 @@ impl Deliverer<'_> {
     #[inline]
     pub(super) fn write_planned(&mut self, outbox: &mut Outbox, tag: u64, message: &Bytes) {
         let (mut plan, version) = (self.plan, self.terms.version);
-        if plan.is_expired {
-            return self.window.expired.push(tag);
-        }
-        if plan.is_withheld {
-            return;
+        if let Some(verdict) = plan.returned {
+            return self.window.returned.push((tag, verdict));
         }
         if plan.is_repeat {
             return self.window.extra_tags.push((plan.id, tag));

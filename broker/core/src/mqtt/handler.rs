@@ -227,7 +227,12 @@ impl Handler for MqttSession {
             _ => {}
         }
         self.submit_steps(cx);
-        self.requeue_expired(cx);
+        if !self.window.returned.is_empty() {
+            self.return_unwritten(cx);
+        }
+        if self.window.expiry_check.is_some() {
+            self.ask_about_expiry(cx);
+        }
         if self.unmatched.is_some() {
             self.decide_unmatched(cx);
         }
@@ -335,6 +340,7 @@ impl Handler for MqttSession {
         self.unconfirmed.trim();
         self.subscriptions.trim();
         self.window.trim();
+        self.trim_expiry_check();
         self.steps.trim();
     }
 }

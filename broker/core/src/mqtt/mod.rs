@@ -9,6 +9,7 @@
 //! | publishing | `publish.rs`, `confirms.rs` |
 //! | subscribing | `subscribe.rs`, `reconcile.rs`, `subscriptions.rs`, `fence.rs`, `cleanup.rs` |
 //! | subscriptions without a permission | `suspended.rs` |
+//! | messages that expire in the connection | `expiry.rs` |
 //! | delivering | `deliver.rs`, `unmatched.rs`, `retained.rs`, `window.rs`, `acknowledge.rs` |
 //! | conversion to and from AMQP | `keys.rs`, `convert.rs`, `migrated.rs` |
 //! | bans, traces and lists for operators | `rules.rs`, `trace.rs`, `inspect.rs` |
@@ -21,6 +22,7 @@ mod cleanup;
 mod confirms;
 mod convert;
 mod deliver;
+mod expiry;
 mod failure;
 mod fence;
 mod handler;

@@ -334,6 +334,10 @@ impl MqttSession {
                 self.unconfirmed.handle_quota_reply(token, fits);
                 Ok(())
             }
+            MqttReply::Lifetimes(millis) => {
+                self.handle_lifetimes(token, millis, cx);
+                Ok(())
+            }
             MqttReply::NextId(id) => {
                 self.set_live_from(id);
                 self.handle_reconcile_response(token, Ok(None), cx)

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - a permission never removes a subscription, and its messages are never sent without one;
-//! - those messages stay unacknowledged, so the queue keeps them. At a limit, all deliveries pause;
+//! - the queue sets those messages aside, and delivers the later ones;
 //! - they are sent in order once the permission returns, if necessary by a new connection.
 
 use warren_cluster_core::ids::Instant;
@@ -14,8 +14,8 @@ use super::subscriptions::{Subscription, SubscriptionTable, is_shared};
 use crate::client::Suspension;
 use crate::endpoint::context::StepContext;
 
-/// The maximum number of messages that a connection passes over in order to reach those of its
-/// other subscriptions. It then pauses, so that the queue's length limit applies.
+/// Before cluster version 6, withheld messages stay unacknowledged. A connection pauses at this
+/// number of them, so that the queue's length limit applies.
 pub(super) const WITHHELD_MAX: u32 = 4096;
 /// A remote backend cannot announce a new permission, so it is asked again after this time.
 const RECHECK_MILLIS: u64 = 30_000;
@@ -23,8 +23,10 @@ const RECHECK_MILLIS: u64 = 30_000;
 #[derive(Default)]
 pub(super) struct Suspended {
     pub(super) subscriptions: SubscriptionTable,
-    /// The number of messages that this connection has passed over.
-    pub(super) withheld: u32,
+    /// This connection has passed over a message.
+    pub(super) has_withheld: bool,
+    /// The number of withheld messages that are unacknowledged.
+    pub(super) unsettled: u32,
     /// The hashes of the filters whose retained messages are unsent.
     pub(super) unsent: Vec<u32>,
     pub(super) recheck_at: Option<Instant>,
@@ -48,7 +50,7 @@ impl MqttSession {
         let suspended = self.suspended.as_ref()?;
         Some(Box::new(Suspension {
             filter: suspended.subscriptions.all().first()?.filter.clone(),
-            stops_all: suspended.withheld >= WITHHELD_MAX || self.subscriptions.all().is_empty(),
+            stops_all: suspended.unsettled >= WITHHELD_MAX || self.subscriptions.all().is_empty(),
         }))
     }
 
@@ -63,7 +65,7 @@ impl MqttSession {
         let Some(suspended) = &mut self.suspended else {
             return Ok(());
         };
-        if is_kept && suspended.withheld > 0 && suspended.subscriptions.get(filter).is_some() {
+        if is_kept && suspended.has_withheld && suspended.subscriptions.get(filter).is_some() {
             return Err(permitted_again(filter));
         }
         suspended.subscriptions.remove(filter);

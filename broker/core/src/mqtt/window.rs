@@ -11,8 +11,10 @@ use std::ops::Range;
 use bytes::Bytes;
 use warren_cluster_core::ids::Instant;
 
+use super::expiry::ExpiryCheck;
 use crate::dispatch::mqtt::FREE_PACKET_IDS;
 use crate::ids::MessageId;
+use crate::shard::input::Verdict;
 
 /// The number of runs of consecutive message ids that are remembered as sent.
 const SENT_RUNS_MAX: usize = 64;
@@ -48,8 +50,9 @@ pub(super) struct SendWindow {
     pub(super) interrupted: Vec<(u16, MessageId)>,
     /// The time at which to ask the store whether the interrupted deliveries are still queued.
     pub(super) check_at: Option<Instant>,
-    /// The tags of the messages that have expired before they could be written.
-    pub(super) expired: Vec<u64>,
+    /// The tags of the messages that are returned to their queues instead of being written.
+    pub(super) returned: Vec<(u64, Verdict)>,
+    pub(super) expiry_check: Option<Box<ExpiryCheck>>,
     /// The further tags of messages that the queue has delivered twice, by packet identifier.
     pub(super) extra_tags: Vec<(u16, u64)>,
     /// The messages of the session's queue that this connection has sent most recently.

@@ -183,6 +183,10 @@ pub fn delete(topology: &Topology, name: &str) -> Vec<Transaction> {
     let switches = [ParameterKey::tracing(name), ParameterKey::protection(name)];
     last.writes
         .extend(switches.map(|key| Write::Delete { row: key.encode() }));
+    if topology.is_importing(name) {
+        let row = ParameterKey::unfinished_import(name).encode();
+        last.writes.push(Write::Delete { row });
+    }
     let links = vhost.link_parameters().iter().map(|it| it.row_key(name));
     let links = links.chain(topology.link_states_of(name).map(|it| it.0.encode()));
     last.writes.extend(links.map(|row| Write::Delete { row }));

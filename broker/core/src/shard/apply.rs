@@ -37,6 +37,24 @@ struct Message<'a> {
     is_dead_letter: bool,
 }
 
+impl<'a> Message<'a> {
+    #[inline]
+    fn new(
+        (place, bytes): (BodyLocation, &'a [u8]),
+        time: Time,
+        ttl: Option<u64>,
+        is_dead_letter: bool,
+    ) -> Self {
+        Self {
+            bytes,
+            place,
+            time,
+            ttl,
+            is_dead_letter,
+        }
+    }
+}
+
 /// The log position of the message that the reader has just passed.
 #[inline]
 fn location_of(meta: &ApplyMeta, reader: &Reader<'_>, message: &[u8]) -> BodyLocation {
@@ -62,17 +80,16 @@ impl Shard {
                     ttl,
                     dead_letter_id,
                     when_full,
+                    is_migrated,
                     message,
                 } => {
-                    let message = Message {
-                        bytes: message,
-                        place: locate(&reader, message),
-                        time: meta.time,
-                        ttl,
-                        is_dead_letter: dead_letter_id.is_some(),
-                    };
+                    let body = (locate(&reader, message), message);
+                    let message = Message::new(body, meta.time, ttl, dead_letter_id.is_some());
                     if dead_letter_id.is_none_or(|id| self.is_new(id, when_full, queues)) {
                         self.enqueue(queues, message, context);
+                    }
+                    if is_migrated {
+                        self.count_migrated(queues, message.place);
                     }
                 }
                 Command::Upgrade { version } => self.versions.cluster = version,
@@ -303,7 +320,7 @@ impl Shard {
             self.counters.count_deletion(&slot.queue);
         }
         self.outbox.forget(queue);
-        self.backup.forget_restores(queue);
+        self.backup.forget(queue);
         for leaving in [Leaving::Living, Leaving::Unrouted] {
             let leaving = (leaving, self.saving.epoch());
             self.backup

@@ -186,7 +186,7 @@ impl Listing {
 /// Whether the message is ready or waits for a retry.
 pub(super) fn waits(slot: &Slot, id: u64, message: &MessageRef) -> bool {
     slot.delivery.as_ref().is_none_or(|delivery| {
-        delivery.retry_at(id).is_some() || delivery.is_ready(id, message, &slot.queue)
+        delivery.awaits_retry(id) || delivery.is_ready(id, message, &slot.queue)
     })
 }
 

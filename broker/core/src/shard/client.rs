@@ -168,7 +168,7 @@ impl QueueClient {
                 self.holders.remove(&key);
             }
         }
-        if !matches!(settle.verdict, Verdict::Requeue { .. } | Verdict::Unsent) {
+        if matches!(settle.verdict, Verdict::Ack | Verdict::Reject) {
             self.in_flight.push_back((seq, *settle));
         }
     }

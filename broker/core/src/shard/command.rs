@@ -7,6 +7,7 @@
 pub(crate) mod broadcast;
 pub(crate) mod copies;
 mod dead;
+mod enqueue;
 pub(crate) mod id_runs;
 
 use std::collections::BTreeMap;
@@ -20,8 +21,11 @@ use warren_cluster_core::read::Reader;
 use warren_cluster_core::rows::Version;
 
 use crate::ids::{Holder, MessageId, QueueId, SessionId, Token};
-use crate::message::{self, MessageParts};
+use crate::message::MessageParts;
 
+pub use self::enqueue::MIGRATED_SINCE;
+use self::enqueue::decode_enqueue;
+pub(crate) use self::enqueue::encode_migrated;
 use super::backup::{self, BackupCommand};
 use super::command::id_runs::{CountedRuns, Runs, encode_counted, encode_runs};
 use super::queue::dead::DeathReason;
@@ -191,6 +195,8 @@ pub enum Command<'a> {
         /// For a dead letter: its source shard and sequence number, which identify a duplicate.
         dead_letter_id: Option<(ShardId, u64)>,
         when_full: WhenFull,
+        /// A migration has moved the message. It needs [`MIGRATED_SINCE`].
+        is_migrated: bool,
         /// The message, encoded as [`MessageParts`].
         message: &'a [u8],
     },
@@ -657,45 +663,6 @@ fn decode_purge<'a>(reader: &mut Reader<'a>) -> Result<Command<'a>, Malformed> {
         end: MessageId(reader.u64()?),
         kept: Runs::decode(reader)?,
     }))
-}
-
-// Inlined because it runs for each message.
-#[inline(always)]
-fn decode_enqueue<'a>(reader: &mut Reader<'a>) -> Result<Command<'a>, Malformed> {
-    let flags = reader.u8()?;
-    if flags & !(TTL | DEAD_LETTER | WHEN_FULL | CHECKED) != 0 {
-        return Err(reader.malformed("unknown flags"));
-    }
-    let ttl = match flags & TTL {
-        0 => None,
-        _ => Some(reader.u64()?),
-    };
-    let dead_letter_id = match flags & DEAD_LETTER {
-        0 => None,
-        _ => Some((ShardId(reader.u32()?), reader.u64()?)),
-    };
-    if ttl.is_some_and(|ttl| ttl > TTL_MILLIS_MAX) {
-        return Err(reader.malformed("time to live out of range"));
-    }
-    let queues = Queues::decode(reader)?;
-    let len = reader.u32()? as usize;
-    let message = reader.take(len)?;
-    if !message::is_known(message) {
-        return Err(reader.malformed("a message has the format of a newer version of Warren"));
-    }
-    let when_full = match flags & WHEN_FULL {
-        0 => WhenFull::Refuse,
-        4 => WhenFull::Discard,
-        8 => WhenFull::Wait,
-        _ => WhenFull::Exceed,
-    };
-    Ok(Command::Enqueue {
-        queues,
-        ttl,
-        dead_letter_id,
-        when_full,
-        message,
-    })
 }
 
 fn decode_configure<'a>(reader: &mut Reader<'a>) -> Result<Command<'a>, Malformed> {

@@ -26,6 +26,9 @@ pub const PAUSES_SINCE: u32 = 4;
 pub const MOVES_SINCE: u32 = 4;
 /// The cluster version from which a session can send [`Verdict::Unsent`].
 pub const UNSENT_SINCE: u32 = 4;
+/// The cluster version from which a session can send [`Verdict::Withheld`] and
+/// [`Verdict::TooLarge`].
+pub const SET_ASIDE_SINCE: u32 = 6;
 
 /// The part of a queue's definition that its shard needs.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -101,6 +104,11 @@ pub enum Verdict {
     /// The client never got the messages, so they are requeued without a retry delay, and no
     /// delivery is counted. It needs [`UNSENT_SINCE`].
     Unsent,
+    /// Like `Unsent`, but the messages wait until this consumer has ended. Later ones pass them.
+    Withheld,
+    /// Like `Unsent`, but only another consumer gets the messages. They are dropped once all
+    /// consumers have answered this.
+    TooLarge,
     /// The messages are dropped or dead-lettered.
     Reject,
 }

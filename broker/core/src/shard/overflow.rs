@@ -212,6 +212,7 @@ impl<'a> Arrival<'a> {
                 dead_letter_id,
                 when_full,
                 message,
+                ..
             }) => Some(Self {
                 queues,
                 ttl,

@@ -37,6 +37,8 @@ pub struct QueueLevels {
     pub dead: u64,
     /// The number of messages that the queue has accepted since it was created.
     pub published: u64,
+    /// The part of `published` that migrations have stored.
+    pub migrated: u64,
     pub consumers: u32,
     /// At least one consumer could take a message now.
     pub has_capacity: bool,
@@ -288,8 +290,10 @@ impl Shard {
         let is_used = slot.queue.next > 1
             || slot.delivery.is_some()
             || self.leader.statistics.attempts.contains_key(&slot.queue.id);
-        (is_used && !slot.queue.closed)
-            .then(|| levels(self.options.shard, slot, &self.leader.statistics))
+        (is_used && !slot.queue.closed).then(|| QueueLevels {
+            migrated: self.backup.migrated(slot.queue.id),
+            ..levels(self.options.shard, slot, &self.leader.statistics)
+        })
     }
 
     /// Begins a series of calls of [`Self::take_changes`]. Returns the number of slots whose
@@ -359,9 +363,10 @@ fn levels(shard: ShardId, slot: &Slot, statistics: &LeaderStatistics) -> QueueLe
         unacked,
         // Messages that are being removed are assumed to have the average size.
         bytes: stream.map_or_else(|| share(queue.bytes, ready + unacked, all), |it| it.bytes),
-        awaiting_retry: delivery.map_or(0, |it| ready - it.ready(queue)),
+        awaiting_retry: delivery.map_or(0, |it| it.awaiting_retry()),
         dead: queue.dead().map_or(0, |it| it.messages.len()),
         published: queue.next - 1,
+        migrated: 0,
         consumers: delivery.map_or(0, |it| it.consumers()),
         has_capacity: delivery.is_some_and(|it| it.has_demand()),
         active: queue.active(),

@@ -228,7 +228,10 @@ impl Shard {
             match self.slots.get(queue).filter(|_| is_late) {
                 Some(slot) => self.leader.timers.renew_expiry(slot, now),
                 None if self.expires_with_session(queue) => {}
-                None => self.close_if_unused(queue, context),
+                None => match self.kept_by_restore(queue, now.mono) {
+                    Some(until) => self.leader.timers.queue_expiries.set(queue, Some(until)),
+                    None => self.close_if_unused(queue, context),
+                },
             }
         }
     }
@@ -313,9 +316,10 @@ impl Shard {
             None
         };
         let kept_from = self.leader.replays.first_unsent(queue);
+        let excess = self.backup.excess(&slot.queue);
         if delivery.enforce_length(
             &mut slot.queue,
-            kept_from,
+            (kept_from, excess),
             serve_context,
             context.bodies,
             budget,

@@ -289,6 +289,8 @@ fn put_settle(settle: &Settle, out: &mut impl BufMut) {
         Verdict::Requeue { failed: false } => 2,
         Verdict::Requeue { failed: true } => 3,
         Verdict::Unsent => 4,
+        Verdict::Withheld => 5,
+        Verdict::TooLarge => 6,
     });
 }
 
@@ -551,6 +553,8 @@ fn settle(reader: &mut Reader<'_>) -> Result<Settle, Malformed> {
             2 => Verdict::Requeue { failed: false },
             3 => Verdict::Requeue { failed: true },
             4 => Verdict::Unsent,
+            5 => Verdict::Withheld,
+            6 => Verdict::TooLarge,
             _ => return Err(reader.malformed("unknown verdict")),
         },
     })

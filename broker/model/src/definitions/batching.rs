@@ -67,6 +67,11 @@ impl TransactionBatcher {
         changes.into_iter().for_each(|it| batches.append(it));
     }
 
+    /// The number of replicated transactions so far.
+    pub(crate) fn len(&self) -> usize {
+        self.replicated.done.len() + usize::from(!self.replicated.open.writes.is_empty())
+    }
+
     pub(crate) fn finish(self) -> impl Iterator<Item = (RowStore, Transaction)> {
         let of = |store, gathered: StoreBatches| {
             let transactions = gathered.finish().into_iter();

@@ -3,8 +3,9 @@
 //! Key: vhost (empty for a global parameter), component, name. Value, version 1: a table whose
 //! field `value` is the parameter.
 //!
-//! Vhost parameters store limits, message tracing, deletion protection, shovels and federation
-//! upstreams. Mutes, bans and traces are parameters too. A node ignores unknown parameters.
+//! Vhost parameters store limits, message tracing, deletion protection, unfinished imports, shovels
+//! and federation upstreams. Mutes, bans and traces are parameters too. A node ignores unknown
+//! parameters.
 
 use bytes::Bytes;
 use warren_cluster_core::rows::RowKey;
@@ -61,6 +62,17 @@ impl<'a> ParameterKey<'a> {
             vhost,
             component: "vhost-protection",
             name: "deletion",
+        }
+    }
+
+    /// The key of the marker of an import that has not created all of a vhost's routes yet. Its
+    /// value is true if all publishes wait, and false if only those to newer exchanges do.
+    #[must_use]
+    pub fn unfinished_import(vhost: &'a str) -> Self {
+        Self {
+            vhost,
+            component: "vhost-import",
+            name: "unfinished",
         }
     }
 

@@ -9,17 +9,20 @@
 //!   race is a conflict, and a new plan does the remaining work.
 //! - Every transaction leaves consistent definitions: dependencies are created first and deleted
 //!   last.
+//! - Users and permissions follow the contents of all vhosts, because a client that they admit
+//!   would publish to incomplete routes. `unfinished` makes the other publishers wait.
 //! - Changes that start a shovel or a federation link come after those of all vhosts, because a
 //!   link drops the messages that its destination cannot route yet.
 //!
-//! A unit that fits in one entry is applied atomically. A larger one is applied in parts, and
-//! repeating the import after a failure resumes it (docs/decisions/0009-definitions-import.md).
+//! A vhost's unit that fits in one entry is applied atomically. A larger one is applied in parts,
+//! and repeating the import after a failure resumes it (docs/decisions/0009-definitions-import.md).
 
 mod contents;
 mod global;
 mod links;
 mod policies;
 mod prune;
+mod unfinished;
 
 #[cfg(test)]
 mod tests;
@@ -33,6 +36,7 @@ use warren_cluster_core::rows::{RowKey, Transaction};
 
 use self::global::Pruned;
 pub use self::links::{brokers, federates};
+pub use self::unfinished::UNFINISHED_IMPORTS_SINCE;
 use super::{Definitions, Notes, ObjectKind, Section, Unsupported};
 use crate::definitions::shard_choice::{QueueShards, ShardChooser};
 use crate::definitions::{NodeIncarnation, RowStore, TransactionBatcher};
@@ -60,6 +64,8 @@ pub struct PlanOptions<'a> {
     /// Apply each unit completely or not at all.
     pub strict: bool,
     pub links: Links,
+    /// Further parts of the file follow, so publishes keep waiting for their routes.
+    pub is_partial: bool,
     /// The node that owns the imported transient objects.
     pub home: NodeIncarnation,
     /// A new random number for each plan. It selects the queues' shards and the passwords' salts.
@@ -166,14 +172,30 @@ pub fn plan(definitions: &Definitions, topology: &Topology, options: &PlanOption
     }
     let cluster_is_blocked = cluster.is_blocked();
     let deletions = std::mem::take(&mut cluster.deletes);
+    let mut access = std::mem::take(&mut cluster.access);
+    if cluster_is_blocked {
+        access = TransactionBatcher::default();
+    }
     plan.add_unit(cluster);
     let mut all_links = Vec::new();
     for vhost in planner.vhosts() {
         let new_unit = || UnitPlan::new(Unit::Vhost(Arc::from(vhost)), options.strict);
         let (mut unit, mut links) = (new_unit(), new_unit());
         planner.contents(vhost, cluster_is_blocked, &mut unit, &mut links);
+        let marking = planner.mark_existing_vhost(vhost, &unit);
+        let is_created = definitions.vhosts.contains_key(vhost) && !cluster_is_blocked;
+        let is_marked =
+            marking.is_some() || (is_created && planner.marker_of_new_vhost(vhost).is_some());
+        planner.unmark(vhost, is_marked, &mut access);
+        plan.transactions.extend(marking.map(|transaction| Planned {
+            unit: Unit::Cluster,
+            store: RowStore::Replicated,
+            transaction,
+            starts_links: false,
+        }));
         all_links.extend(plan.add_vhost(unit, links, options.links));
     }
+    plan.add_transactions(&Unit::Cluster, access, false);
     // Users and vhosts are deleted only after everything that refers to them.
     if !cluster_is_blocked {
         for vhost in &leaving.vhosts {
@@ -352,6 +374,8 @@ struct UnitPlan {
     /// A reason to skip the whole unit that none of its objects has caused.
     blocked: Option<String>,
     puts: TransactionBatcher,
+    /// The users and permissions, which follow the contents of all vhosts.
+    access: TransactionBatcher,
     /// The changes that create each MQTT session, by its queues' name without the QoS. They share a
     /// transaction, because a client that finds a queue is told that it has its subscriptions.
     new_sessions: BTreeMap<String, Vec<Transaction>>,
@@ -428,6 +452,7 @@ impl UnitPlan {
             entries: Vec::new(),
             blocked: None,
             puts: TransactionBatcher::default(),
+            access: TransactionBatcher::default(),
             new_sessions: BTreeMap::new(),
             federated: TransactionBatcher::default(),
             deletes: TransactionBatcher::default(),

@@ -282,6 +282,15 @@ impl Topology {
         } else if key == ParameterKey::protection(key.vhost) {
             let is_on = row.is_some();
             self.in_vhost(key.vhost, step, |vhost, _| vhost.is_protected = is_on);
+        } else if key == ParameterKey::unfinished_import(key.vhost) {
+            let from = |row| match row == ParameterRow::new(true) {
+                true => Version(0),
+                false => version,
+            };
+            match row.map(from) {
+                Some(from) => self.unfinished_imports.insert(key.vhost.into(), from),
+                None => self.unfinished_imports.remove(key.vhost),
+            };
         } else if let Some(component) = Component::from_name(key.component) {
             self.in_vhost(key.vhost, step, |vhost, _| {
                 vhost.link_parameters.put(component, key.name, row, version);

@@ -121,6 +121,9 @@ pub struct Topology {
     security: u64,
     /// Whether any vhost has ever been traced.
     traces: bool,
+    /// The vhosts with an unfinished import. Publishes wait if their exchange has at least this
+    /// version.
+    unfinished_imports: OrdMap<Arc<str>, Version>,
     vhosts: Map<Arc<str>, Arc<Vhost>>,
     id_ranges: PackedSet<id_ranges::IdRange>,
     users: Map<Arc<str>, Arc<User>>,
@@ -281,6 +284,7 @@ impl Topology {
             local: Version(0),
             security: 0,
             traces: false,
+            unfinished_imports: OrdMap::new(),
             vhosts: Map::with_hasher(seed),
             users: Map::with_hasher(seed),
             grants: Map::with_hasher(seed),
@@ -420,6 +424,32 @@ impl Topology {
     #[must_use]
     pub fn security_serial(&self) -> u64 {
         self.security
+    }
+
+    #[must_use]
+    #[inline]
+    pub fn has_unfinished_imports(&self) -> bool {
+        !self.unfinished_imports.is_empty()
+    }
+
+    #[must_use]
+    pub fn is_importing(&self, vhost: &str) -> bool {
+        self.unfinished_imports.contains_key(vhost)
+    }
+
+    pub fn importing_vhosts(&self) -> impl Iterator<Item = &Arc<Vhost>> {
+        self.unfinished_imports
+            .keys()
+            .filter_map(|it| self.vhost(it))
+    }
+
+    /// Whether a publish to this exchange must wait, because an import may add to its routes.
+    #[must_use]
+    pub fn awaits_import(&self, vhost: &str, exchange: &[u8]) -> bool {
+        self.unfinished_imports.get(vhost).is_some_and(|from| {
+            let exchange = self.vhost(vhost).and_then(|it| it.exchange(exchange));
+            exchange.map_or(Version(0), |it| it.version) >= *from
+        })
     }
 
     /// Whether any vhost may be traced.

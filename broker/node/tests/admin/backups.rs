@@ -74,6 +74,7 @@ async fn restore_in_parts_equals_the_ordinary_restore() {
             result.created > 20 && result.blocked.is_empty(),
             "{result:?}"
         );
+        assert!(!node.broker.topology().has_unfinished_imports());
         let file = warren_broker_core::interchange::parse(&node.export("").await, None);
         results.push((result.created, result.changed, file.expect("parses")));
         node.stop().await;

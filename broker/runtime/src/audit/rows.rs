@@ -91,8 +91,10 @@ fn is_object(row: &RowKey) -> bool {
 
 /// Whether a parameter is the cluster's own record, which is no definition.
 fn is_of_cluster(row: &RowKey) -> bool {
-    ParameterKey::decode(&row.key)
-        .is_ok_and(|it| it.component == InitialVersion::KEY.component && it.vhost.is_empty())
+    ParameterKey::decode(&row.key).is_ok_and(|it| {
+        (it.component == InitialVersion::KEY.component && it.vhost.is_empty())
+            || it == ParameterKey::unfinished_import(it.vhost)
+    })
 }
 
 /// Whether the row is a queue that is deleted with its clients, or a binding to such a queue.

@@ -1,11 +1,12 @@
 //! Imports the parts of a large backup in order, and sums their outcomes. The first part has the
 //! links, which start after the last part.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tonic::Status;
 use warren_broker_core::interchange::plan::Links;
-use warren_broker_core::interchange::{Definitions, Notes};
+use warren_broker_core::interchange::{Contents, Definitions, Notes};
 use warren_broker_core::topology::Topology;
 use warren_broker_core::topology::object_limits::NewObjects;
 use warren_cluster::task::{BoxFuture, spawn_blocking};
@@ -33,7 +34,7 @@ pub(super) async fn commit_all(
 ) -> Result<Outcome, ImportError> {
     let listener = &mut listener.clone();
     if later.parts.is_empty() {
-        return plan_and_commit(Some(permit), broker, first, options, listener).await;
+        return plan_and_commit(Some(permit), broker, first, (options, false), listener).await;
     }
     // The first plan checks the limits of vhosts and exchanges.
     let new = NewObjects {
@@ -48,7 +49,11 @@ pub(super) async fn commit_all(
         links: Links::Omit,
         ..options
     };
-    let mut sum = plan_and_commit(Some(permit), broker, Arc::clone(&first), omit, listener).await?;
+    let partial = (omit, true);
+    let file = Arc::clone(&first);
+    let mut sum = plan_and_commit(Some(permit), broker, file, partial, listener).await?;
+    let mut vhosts = BTreeSet::from_iter(first.vhosts.keys().chain(first.contents.keys()).cloned());
+    vhosts.extend(first.vhost.clone());
     let mut notes = Notes::default();
     for load in later.parts {
         let topology = Arc::clone(&broker.topology());
@@ -57,18 +62,28 @@ pub(super) async fn commit_all(
             .map_err(|_| ImportError::Refused)?
             .map_err(ImportError::Part)?;
         part.origin = first.origin;
-        let outcome = plan_and_commit(None, broker, Arc::new(part), omit, listener).await?;
+        vhosts.extend(part.contents.keys().cloned());
+        let outcome = plan_and_commit(None, broker, Arc::new(part), partial, listener).await?;
         add(&mut sum, outcome)
             .into_iter()
             .for_each(|it| notes.push(it));
     }
     sum.notes.extend(notes.lines());
+    // A last part without objects lets the waiting publishes continue.
+    let last = Definitions {
+        contents: vhosts
+            .into_iter()
+            .map(|it| (it, Contents::default()))
+            .collect(),
+        ..Definitions::default()
+    };
+    plan_and_commit(None, broker, Arc::new(last), (omit, false), listener).await?;
     if options.links == Links::Last {
         let only = ImportOptions {
             links: Links::Only,
             ..options
         };
-        let mut outcome = plan_and_commit(None, broker, first, only, listener).await?;
+        let mut outcome = plan_and_commit(None, broker, first, (only, false), listener).await?;
         sum.link_notes = std::mem::take(&mut outcome.link_notes);
         sum.omitted_links = 0;
         let mut notes = add(&mut sum, outcome);

@@ -48,6 +48,7 @@ impl Mover {
             exchange: ShortString::default(),
             routing_key: self.queue.clone(),
             stored_address: Some(address),
+            is_migrated: true,
             properties: properties.to_vec().into(),
             native: Bytes::copy_from_slice(native),
             body: body.to_vec().into(),

@@ -111,6 +111,7 @@ fn checked(message: &Message, frame_max: u32) -> Result<NewMessage, Error> {
     }
     Ok(NewMessage {
         stored_address: None,
+        is_migrated: false,
         exchange,
         routing_key,
         properties: message.properties.clone(),

@@ -22,6 +22,7 @@ pub(crate) const TESTS: crate::Tests = crate::Tests {
         verification::migration_counts_survive_a_kill_and_a_restart,
         verification::waiting_command_continues_after_its_node_has_restarted,
         verification::finish_fails_for_missing_and_unverifiable_messages_until_they_are_accepted,
+        verification::neither_switched_publishers_nor_a_ttl_at_the_source_hide_a_loss,
         verification::migration_keeps_expiring_queues_and_waits_for_held_messages,
         verification::ordered_migration_keeps_the_order_of_a_queue_that_rejects_messages,
         verification::interrupted_finish_is_repeated_and_keeps_the_copy_of_a_stream,

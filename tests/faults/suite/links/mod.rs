@@ -121,7 +121,11 @@ impl<'a> Site<'a> {
     }
 
     /// Waits until a list of this vhost satisfies `is_done`.
-    fn await_list(&self, kind: &str, is_done: impl Fn(&[Value]) -> bool) -> Result<Vec<Value>> {
+    pub(crate) fn await_list(
+        &self,
+        kind: &str,
+        is_done: impl Fn(&[Value]) -> bool,
+    ) -> Result<Vec<Value>> {
         let mut list = Vec::new();
         let waited = system::until(kind, LIMIT, || {
             list = serde_json::from_value(self.api.get(&format!("/api/{kind}/{}", self.vhost))?)?;

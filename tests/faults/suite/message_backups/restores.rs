@@ -149,7 +149,7 @@ pub(crate) fn dead_letters_of_a_restore_are_counted_and_do_not_shift_stream_offs
     old.set("WARREN_CLUSTER_SHARDS", "1");
     let running = old.start()?;
     let site = Site::of(runtime, &old, "%2F")?;
-    let arguments = value!({"x-max-length": 1, "x-dead-letter-exchange": "",
+    let arguments = value!({"x-message-ttl": 1, "x-dead-letter-exchange": "",
         "x-dead-letter-routing-key": "events"});
     site.put(
         "queues",
@@ -157,7 +157,7 @@ pub(crate) fn dead_letters_of_a_restore_are_counted_and_do_not_shift_stream_offs
         &value!({"durable": true, "arguments": arguments}),
     )?;
     runtime.block_on(streams::publish(&old.uri(), 0..1500))?;
-    // Unacknowledged messages do not count towards the limit, but are ready after a restore.
+    // Unacknowledged messages do not expire, but are ready after a restore.
     let _unacknowledged = site.consume("short")?;
     for number in 0..5 {
         site.publish("", "short", number..number + 1)?;
@@ -169,14 +169,43 @@ pub(crate) fn dead_letters_of_a_restore_are_counted_and_do_not_shift_stream_offs
     let new = node(context, "streams-first-new", &backups)?;
     let running = new.start()?;
     let planned = json(&new, &["backup", "restore", &name, "--dry-run"])?;
-    ensure!(planned["messages"]["discarded"] == 4, "{planned}");
+    ensure!(planned["messages"]["expired"] == 5, "{planned}");
     let report = done(&new, &["backup", "restore", &name])?;
-    ensure!(
-        report.contains("1501 of 1505 messages") && report.contains("limit of queue 'short'"),
-        "{report}"
-    );
+    ensure!(report.contains("5 messages are past their TTL"), "{report}");
     streams::read(runtime, &new, "", 0..1500)?;
-    Site::of(runtime, &new, "%2F")?.await_length("events", 1504)?;
+    Site::of(runtime, &new, "%2F")?.await_length("events", 1505)?;
+    running.stop()
+}
+
+pub(crate) fn neither_a_length_limit_nor_an_expiry_discards_restored_messages(
+    context: &Context,
+    runtime: &Runtime,
+) -> Result<()> {
+    let backups = Folder::new("limit-backups")?;
+    let old = node(context, "limits-old", &backups)?;
+    let running = old.start()?;
+    let site = Site::of(runtime, &old, "%2F")?;
+    site.declare("q")?;
+    // Unacknowledged messages do not count towards the limit, but are ready after a restore.
+    let _unacknowledged = site.consume("q")?;
+    let policy = value!({"pattern": "^q$", "definition": {"max-length": 1, "expires": 1000}});
+    site.put("policies", "limits", &policy)?;
+    for number in 0..5 {
+        site.publish("", "q", number..number + 1)?;
+        site.await_length("q", 0)?;
+    }
+    let (name, _) = back_up(&old)?;
+    running.kill()?;
+
+    let new = node(context, "limits-new", &backups)?;
+    let running = new.start()?;
+    done(&new, &["backup", "restore", &name])?;
+    // The restored queue has had no client for longer than this transient one when it expires.
+    let site = Site::of(runtime, &new, "%2F")?;
+    let witness = value!({"durable": false, "arguments": {"x-expires": 3000}});
+    site.put("queues", "witness", &witness)?;
+    site.await_list("queues", |all| all.iter().all(|it| it["name"] != "witness"))?;
+    ensure!(runtime.block_on(site.client.declare("q", Kind::Passive))? == 5);
     running.stop()
 }
 

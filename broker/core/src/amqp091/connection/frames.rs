@@ -51,6 +51,17 @@ impl Session {
             && (frame.kind == FrameKind::Method || self.holds_publishers(cx))
     }
 
+    /// Whether the frame begins a publish that has to wait for an import.
+    #[cold]
+    fn awaits_import(&mut self, frame: &Frame<'_>, cx: &StepContext<'_, '_>) -> bool {
+        let is_method = frame.kind == FrameKind::Method && self.conn.is_open();
+        matches!(
+            is_method.then(|| Method::parse(frame.payload)),
+            Some(Ok(Method::BasicPublish(it)))
+                if self.conn.endpoint.awaits_import(it.exchange.as_bytes(), cx)
+        )
+    }
+
     /// Whether requests that depend on the definitions must wait, because those are stale.
     #[inline]
     fn holds_requests(&self, cx: &StepContext<'_, '_>) -> bool {
@@ -94,6 +105,12 @@ impl Session {
             match frame::parse(rest, self.conn.wire.frame_max) {
                 Ok(Some((frame, _))) if self.holds_frame(&frame, cx) => {
                     self.conn.endpoint.block_publish(cx);
+                    return at;
+                }
+                Ok(Some((frame, _)))
+                    if cx.env.topology.has_unfinished_imports()
+                        && self.awaits_import(&frame, cx) =>
+                {
                     return at;
                 }
                 Ok(Some((frame, _)))

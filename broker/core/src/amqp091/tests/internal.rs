@@ -20,6 +20,7 @@ use crate::endpoint::internal::{
 use crate::endpoint::{Endpoint, Interceptors, Peer};
 use crate::exception::Exception;
 use crate::ids::SessionId;
+use crate::shard::command::MIGRATED_SINCE;
 use crate::shard::input::Verdict;
 
 fn open(world: &World, user: Option<&str>) -> InternalSession {
@@ -66,6 +67,7 @@ fn close(world: &mut World, mut session: InternalSession) -> SessionCounters {
 
 fn publish(exchange: &str, key: &str) -> Request {
     let message = NewMessage {
+        is_migrated: false,
         stored_address: None,
         exchange: short(exchange).to_short_string(),
         routing_key: short(key).to_short_string(),
@@ -194,4 +196,27 @@ fn close_requeues_unsettled_messages_without_using_their_delivery_limit() {
     close(&mut world, session);
     let left = levels(&world, "work");
     assert_eq!((left.ready, left.total()), (1, 1));
+}
+
+#[test]
+fn queue_counts_only_the_migrated_messages_that_it_stores() {
+    let (mut world, _) = world(&[("full", limited(2))]);
+    world.topology.set_cluster_version(MIGRATED_SINCE);
+    let mut session = open(&world, None);
+    for queue in ["q1", "full"] {
+        for is_migrated in [true, false, true] {
+            let mut request = publish("", queue);
+            if let Request::Publish { message, .. } = &mut request {
+                message.stored_address = Some(Default::default());
+                message.is_migrated = is_migrated;
+            }
+            session.submit(request);
+            assert!(run(&mut world, &mut session).is_ok_and(|it| it.is_some()));
+        }
+    }
+    let counts = ["q1", "full"].map(|it| levels(&world, it));
+    assert_eq!(
+        counts.map(|it| (it.published, it.migrated)),
+        [(3, 2), (2, 1)]
+    );
 }

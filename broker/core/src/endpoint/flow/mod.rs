@@ -1,7 +1,8 @@
 //! Flow control: decides when a session must stop taking publishes, and reports why.
 //!
 //! The causes are a resource alarm, an expired lease on the definitions, too many bytes in flight,
-//! a full queue (`queue_length`), a backlog of dead letters (`dead_letter_backlog`) and `quotas`.
+//! an unfinished import, a full queue (`queue_length`), a backlog of dead letters
+//! (`dead_letter_backlog`) and `quotas`.
 //!
 //! Invariants:
 //! - every pause ends through an event or a timeout, without further input from the client;
@@ -26,6 +27,10 @@ use crate::shard::effect::Reply;
 /// The interval at which a waiting session checks whether the lease was renewed.
 const RECHECK_MILLIS: u64 = 50;
 const STALE: &str = "this node cannot reach the cluster's leader";
+/// The interval at which a publisher checks whether an import has finished. It is longer, because
+/// all clients of a vhost can wait for minutes.
+const IMPORT_RECHECK_MILLIS: u64 = 500;
+const IMPORTING: &str = "an import of this vhost is unfinished; repeat it if it was interrupted";
 /// A request fails after waiting this long for the lease, so that the client can try another node.
 /// Publishes wait without a limit.
 const REQUEST_MILLIS_MAX: u64 = 30_000;
@@ -42,8 +47,9 @@ pub(crate) struct Flow {
     pub(crate) alarm: Option<Arc<str>>,
     /// A publish waits for the end of the alarm, or for a quota.
     pub(crate) blocked: bool,
-    /// The time of the next check of the lease, while input waits for it.
+    /// The time of the next check of the lease or of an import, while input waits for it.
     pub(crate) stale: Option<Instant>,
+    awaits_import: bool,
     /// The time of the next periodic check. The session then calls [`Endpoint::check_missed`], and
     /// may use this timer for its own waits too.
     pub(crate) check_at: Option<Instant>,
@@ -88,7 +94,28 @@ impl Endpoint {
         self.flow.alarm.is_some() || cx.is_stale()
     }
 
-    /// Whether input waits for the end of an alarm, for the lease or for a queue.
+    /// Whether a publish to this exchange has to wait for its routes. If so, input is now blocked.
+    #[inline]
+    pub(crate) fn awaits_import(&mut self, exchange: &[u8], cx: &StepContext<'_, '_>) -> bool {
+        cx.env.topology.has_unfinished_imports() && self.check_import(exchange, cx)
+    }
+
+    #[cold]
+    fn check_import(&mut self, exchange: &[u8], cx: &StepContext<'_, '_>) -> bool {
+        let waits = cx.env.topology.awaits_import(self.vhost_name(), exchange);
+        if waits {
+            self.wait_for_import(cx);
+        }
+        waits
+    }
+
+    fn wait_for_import(&mut self, cx: &StepContext<'_, '_>) {
+        let again = cx.now.plus_millis(IMPORT_RECHECK_MILLIS);
+        self.flow.stale.get_or_insert(again);
+        self.flow.awaits_import = true;
+    }
+
+    /// Whether input waits for the end of an alarm, for the definitions or for a queue.
     pub(crate) fn is_blocked(&self) -> bool {
         self.flow.blocked || self.flow.stale.is_some() || self.is_paused_by_queue()
     }
@@ -261,7 +288,12 @@ impl Endpoint {
         }
         if !cx.is_stale() {
             self.flow.request_deadline = None;
-            return Ok(true);
+            self.flow.awaits_import &= cx.env.topology.is_importing(self.vhost_name());
+            if self.flow.awaits_import {
+                self.wait_for_import(cx);
+                self.report_blocked(IMPORTING);
+            }
+            return Ok(!self.flow.awaits_import);
         }
         self.wait_for_definitions(cx);
         self.report_blocked(STALE);

@@ -17,7 +17,7 @@ use crate::endpoint::context::StepContext;
 use crate::ids::QueueId;
 use crate::message::{self, MessageParts};
 use crate::shard::command::broadcast::{CHECKED_SINCE, chunk_queues, encode_chunk};
-use crate::shard::command::{WhenFull, encode_enqueue};
+use crate::shard::command::{WhenFull, encode_enqueue, encode_migrated};
 use crate::topology::{Destination, PublishRules, Vhost};
 
 /// The number of destination queues that need no allocation. Most messages have no more.
@@ -38,6 +38,7 @@ struct Receivers<'a> {
     alone: &'a [Destination],
     /// The properties and the holding queue, if the message is held for some queues.
     held: Option<(&'a [u8], Destination)>,
+    is_migrated: bool,
 }
 
 /// The queues of a message, grouped by how they treat it.
@@ -115,16 +116,7 @@ impl Producer {
         endpoint: &mut Endpoint,
         cx: &mut StepContext<'_, '_>,
     ) -> u32 {
-        self.count_publish(parts.exchange, parts.body, found.len());
-        endpoint.charge_publish(parts, found.len(), cx.now);
-        if let Some(to) = found.first() {
-            endpoint.flow.last_queue = to.queue;
-        }
-        if !endpoint.publisher.is_open() {
-            // A deduplicating queue must see the ack of a message before its value is published
-            // again.
-            endpoint.settles.flush(cx.work);
-        }
+        self.begin_enqueue(parts, found, endpoint, cx);
         if let [only] = found
             && cx.vhost.is_some_and(|vhost| !vhost.may_refuse())
         {
@@ -134,10 +126,31 @@ impl Producer {
                 shared: std::slice::from_ref(only),
                 alone: &[],
                 held: None,
+                is_migrated: false,
             };
             self.enqueue_all(parts, receivers, queues, seq, endpoint, cx)
         } else {
             self.enqueue_slow_path(parts, found, queues, seq, endpoint, cx)
+        }
+    }
+
+    #[inline(always)]
+    pub(super) fn begin_enqueue(
+        &mut self,
+        parts: &MessageParts<'_>,
+        found: &[Destination],
+        endpoint: &mut Endpoint,
+        cx: &mut StepContext<'_, '_>,
+    ) {
+        self.count_publish(parts.exchange, parts.body, found.len());
+        endpoint.charge_publish(parts, found.len(), cx.now);
+        if let Some(to) = found.first() {
+            endpoint.flow.last_queue = to.queue;
+        }
+        if !endpoint.publisher.is_open() {
+            // A deduplicating queue must see the ack of a message before its value is published
+            // again.
+            endpoint.settles.flush(cx.work);
         }
     }
 
@@ -160,9 +173,10 @@ impl Producer {
         endpoint.put_routing(routing);
     }
 
-    /// The slow path: for several queues, tracing, or queues that can refuse or delay a message.
+    /// The slow path: for several queues, tracing, moves, or queues that can refuse or delay a
+    /// message.
     #[inline(never)]
-    fn enqueue_slow_path(
+    pub(super) fn enqueue_slow_path(
         &mut self,
         parts: &MessageParts<'_>,
         found: &[Destination],
@@ -176,6 +190,7 @@ impl Producer {
                 shared: found,
                 alone: &[],
                 held: None,
+                is_migrated: self.is_migrating,
             };
             return self.enqueue_all(parts, receivers, queues, seq, endpoint, cx);
         }
@@ -193,6 +208,7 @@ impl Producer {
                 shared: &[],
                 alone: found,
                 held: None,
+                is_migrated: self.is_migrating,
             };
             return self.enqueue_all(parts, receivers, queues, seq, endpoint, cx);
         }
@@ -213,6 +229,7 @@ impl Producer {
             shared: &groups.shared,
             alone: &groups.alone,
             held,
+            is_migrated: self.is_migrating,
         };
         self.enqueue_all(parts, receivers, queues, seq, endpoint, cx)
     }
@@ -263,9 +280,9 @@ impl Producer {
                 let chunking = chunking(chunk, false, 1);
                 return self.enqueue_chunks((shard, queues), chunking, endpoint, cx);
             }
-            let number = endpoint.publisher.push(shard, run, cx.work, |out| {
-                encode_enqueue(out, queues, ttl, parts);
-            });
+            let write = |out: &mut _| encode_enqueue(out, queues, ttl, parts);
+            let write = |out: &mut _| encode_migrated(out, receivers.is_migrated, write);
+            let number = endpoint.publisher.push(shard, run, cx.work, write);
             self.batches_end = self.batches_end.max(number + 1);
         });
         routing::each_shard(alone, queues, |shard, queues| {
@@ -334,6 +351,7 @@ impl Producer {
         };
         for queues in queues.chunks(chunking.queues) {
             let write = |out: &mut _| encode_chunk(out, (queues, when_full), ttl, message);
+            let write = |out: &mut _| encode_migrated(out, self.is_migrating, write);
             self.batches_end =
                 endpoint
                     .publisher

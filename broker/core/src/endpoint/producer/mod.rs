@@ -78,6 +78,8 @@ pub(crate) struct Producer {
     pub(crate) incarnation: u32,
     /// Whether statistics count its publishes as publishes with confirms.
     pub(crate) wants_confirms: bool,
+    /// The queue counts the next copy as the message of a migration.
+    pub(crate) is_migrating: bool,
     /// The number of the newest batch with one of its messages, plus one. 0 if there is none.
     pub(crate) batches_end: u64,
     pub(crate) lookups: RemoteLookups,
@@ -170,7 +172,9 @@ impl Producer {
         let (found, queues) = routing.found();
         routed.is_returned = found.is_empty();
         if outcome.is_ok() && !routed.is_returned {
-            routed.batches = self.enqueue(message, found, queues, Some(seq), endpoint, cx);
+            self.begin_enqueue(message, found, endpoint, cx);
+            routed.batches =
+                self.enqueue_slow_path(message, found, queues, Some(seq), endpoint, cx);
             if !routing.histories().is_empty() {
                 endpoint.watch_histories(routing.histories(), message, cx);
             }

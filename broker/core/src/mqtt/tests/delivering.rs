@@ -4,6 +4,7 @@ use std::cell::Cell;
 
 use super::rig::*;
 use crate::dispatch::mqtt::FREE_PACKET_IDS;
+use crate::shard::mqtt::LIFETIMES_SINCE;
 
 #[test]
 fn receive_maximum_holds_later_messages_in_order() {
@@ -159,5 +160,43 @@ fn held_message_expires_only_if_its_queue_agrees() {
         let delivery = expired.is_none().then_some("t=b q1 #2 dup");
         rig.expect(client, delivery.as_slice());
         assert_eq!(discards(&mut rig.world, client), expired.as_slice());
+    }
+}
+
+#[test]
+fn wrong_clock_neither_drops_nor_reorders_held_messages() {
+    thread_local!(static MILLIS: Cell<u64> = const { Cell::new(0) });
+    for (waited, expected) in [
+        (0, &["t=b", "t=c", "t=d", "t=e"][..]),
+        (3000, &["t=c", "t=d", "t=e"]),
+        (6000, &["t=c", "t=e"]),
+    ] {
+        MILLIS.set(1000);
+        let mut rig = Rig::new();
+        rig.world.topology.set_cluster_version(LIFETIMES_SINCE);
+        rig.options.prefetch = 1;
+        rig.world.endpoint_options().clock = || MILLIS.get();
+        let client = rig.subscriber(clean(V311, "c"), "t", 1);
+        let expiring = |payload, seconds| Publish {
+            properties: properties(&[Property::MessageExpiry(seconds)]),
+            ..message("t", payload, 0)
+        };
+        rig.inject(&[message("t", "first", 1), message("t", "second", 1)]);
+        let lasting = |payload| message("t", payload, 0);
+        rig.inject(&[
+            expiring("b", 1),
+            lasting("c"),
+            expiring("d", 5),
+            lasting("e"),
+        ]);
+        rig.expect(client, &["t=first q1 #1"]);
+        MILLIS.set(3_600_000);
+        rig.world.wait_ms(waited);
+        rig.puback(client, 1);
+        rig.expect(client, &[&["t=second q1 #2"], expected].concat());
+        let expired = discards(&mut rig.world, client)
+            .first()
+            .map_or(0, |it| it.1);
+        assert_eq!(expired as usize + expected.len(), 4);
     }
 }

@@ -5,6 +5,7 @@ mod bad_input;
 mod connecting;
 mod delivering;
 mod exactly_once;
+mod groups;
 mod imported;
 mod operators;
 mod other_features;

@@ -1,20 +1,22 @@
 //! Permissions for publishes, wills, subscriptions and the sessions of other users.
 
 use warren_cluster_core::rows::{Transaction, Write};
+use warren_protocol::FieldTable;
+use warren_protocol::methods::{BasicGet, QueuePurge};
 
 use super::rig::*;
 use crate::amqp091::tests::external::{answer, remote_user, review, token};
-use crate::amqp091::tests::world::publish_frames;
+use crate::amqp091::tests::world::{publish_frames, short};
 use crate::auth::external::{Decision, Inquiry};
 use crate::auth::identity::Identity;
 use crate::definitions::mqtt::WILL_CONTROL_SINCE;
 use crate::definitions::{
-    OptionalCheck, ParameterKey, ParameterRow, PermissionKey, PermissionRow, TopicPermissionKey,
-    TopicPermissionRow, UserKey,
+    ApplyTo, OptionalCheck, ParameterKey, ParameterRow, PermissionKey, PermissionRow, PolicyKey,
+    PolicyKind, PolicyRow, TopicPermissionKey, TopicPermissionRow, UserKey,
 };
 use crate::dispatch::work::Item;
 use crate::mqtt::suspended::WITHHELD_MAX;
-use crate::shard::input::Input;
+use crate::shard::input::{Input, SET_ASIDE_SINCE};
 
 /// A node whose user `device` has the permissions that RabbitMQ needs, for its own topics.
 fn rig() -> Rig {
@@ -165,7 +167,7 @@ fn paused_device() -> (Rig, usize) {
 }
 
 #[test]
-fn deliveries_pause_at_the_limit_of_withheld_messages_and_none_is_lost() {
+fn deliveries_pause_at_the_limit_of_withheld_messages_during_an_upgrade() {
     let (mut rig, client) = paused_device();
     allow_topics(&mut rig, "^d1");
     rig.expect(client, &["DISCONNECT 0x89", "closed"]);
@@ -176,6 +178,92 @@ fn deliveries_pause_at_the_limit_of_withheld_messages_and_none_is_lost() {
     assert_eq!(commands, WITHHELD_MAX as usize + 1);
     assert_eq!(received.last().unwrap(), "d1/b=x");
     assert_eq!(rig.world.session(client).info().suspension, None);
+}
+
+/// A connected client that may read `d1/b` but not `d1/a`, whose queue has this policy.
+fn suspended_device(policy: FieldTable) -> (Rig, usize) {
+    let mut rig = rig();
+    rig.world.topology.set_cluster_version(SET_ASIDE_SINCE);
+    let key = PolicyKey {
+        vhost: "/",
+        kind: PolicyKind::User,
+        name: "sessions",
+    };
+    let row = PolicyRow {
+        pattern: "^mqtt-subscription-".to_owned(),
+        apply_to: ApplyTo::Queues,
+        priority: 0,
+        definition: policy,
+    };
+    rig.world.put(key.encode(), row.encode());
+    offline_device(&mut rig, &["d1/a", "d1/b"]);
+    allow_topics(&mut rig, "^d1.b");
+    let client = rig.open(as_user("device", persistent("d1")));
+    rig.expect(client, &["CONNACK present"]);
+    (rig, client)
+}
+
+/// Returns the permission, and takes the messages of the next connection.
+fn resume(rig: &mut Rig) -> Vec<String> {
+    allow_topics(rig, "^d1");
+    let client = rig.open(as_user("device", persistent("d1")));
+    let batches = std::iter::repeat_with(|| rig.received(client));
+    Vec::from_iter(batches.take_while(|it| !it.is_empty()).flatten().skip(1))
+}
+
+#[test]
+fn permitted_subscription_passes_any_number_of_withheld_messages_which_keep_their_order() {
+    let (mut rig, mut client) = suspended_device(FieldTable::new());
+    let (publisher, properties) = (rig.world.connect(), warren_protocol::Properties::EMPTY);
+    let mut expected = Vec::new();
+    for _ in 0..2 {
+        for _ in 0..=WITHHELD_MAX {
+            let body = expected.len().to_string();
+            let frames = publish_frames(1, "amq.topic", "d1.a", properties, body.as_bytes());
+            rig.world.bytes(publisher, &frames);
+            expected.push(format!("d1/a={body}"));
+        }
+        rig.inject(&[message("d1/b", "x", 0)]);
+        rig.expect(client, &["d1/b=x"]);
+        let suspension = rig.world.session(client).info().suspension;
+        assert!(suspension.is_some_and(|it| !it.stops_all));
+        client = rig.open(as_user("device", persistent("d1")));
+        rig.expect(client, &["CONNACK present"]);
+    }
+    assert!(resume(&mut rig) == expected);
+}
+
+#[test]
+fn withheld_messages_obey_the_length_limit_and_the_ttl() {
+    let limit = FieldTable::new().with("max-length", 2_i64);
+    let ttl = FieldTable::new().with("message-ttl", 2500_i64);
+    for (policy, reason) in [(limit, Discard::MaxLength), (ttl, Discard::Expired)] {
+        let (mut rig, client) = suspended_device(policy);
+        for payload in ["1", "2", "3", "4"] {
+            rig.inject(&[message("d1/b", payload, 0), message("d1/a", payload, 0)]);
+            rig.world.wait_ms(1000);
+            rig.expect(client, &[&format!("d1/b={payload}")]);
+        }
+        assert_eq!(discards(&mut rig.world, client), [(reason, 2)]);
+        assert_eq!(resume(&mut rig), ["d1/a=3", "d1/a=4"]);
+    }
+}
+
+#[test]
+fn withheld_messages_of_an_offline_session_can_be_fetched_and_purged() {
+    let (mut rig, client) = suspended_device(FieldTable::new());
+    rig.inject(&["1", "2", "3"].map(|it| message("d1/a", it, 0)));
+    rig.world.disconnect(client);
+    let (operator, queue) = (rig.world.connect(), short("mqtt-subscription-d1qos1"));
+    let (no_ack, nowait) = (true, false);
+    rig.world.send(operator, 1, BasicGet { queue, no_ack });
+    rig.world.send(operator, 1, QueuePurge { queue, nowait });
+    let said = rig.world.said(operator);
+    assert!(
+        said[0].contains("get-ok") && said[1].contains("=2"),
+        "{said:?}"
+    );
+    assert_eq!(resume(&mut rig), [""; 0]);
 }
 
 #[test]

@@ -1,7 +1,10 @@
 //! Clients that consume while their own publishes wait.
 
+use warren_cluster_core::rows::Write;
+
 use super::rig::*;
-use crate::amqp091::tests::world::World;
+use crate::amqp091::tests::world::{World, publish_frames};
+use crate::definitions::{ParameterKey, ParameterRow};
 use crate::endpoint::Env;
 
 #[test]
@@ -159,4 +162,32 @@ fn end_of_a_connection_is_awaited_only_if_it_has_a_subscription_or_a_will() {
     };
     let awaited = clients.map(|it| rig.world.session(it).is_end_awaited(&env));
     assert_eq!(awaited, [false, true, true]);
+}
+
+#[test]
+fn publishes_of_both_protocols_wait_for_an_unfinished_import_and_then_reach_its_bindings() {
+    let mut rig = Rig::new();
+    let (device, service) = (rig.connect(clean(V5, "c")), rig.world.connect());
+    let row = ParameterKey::unfinished_import("/").encode();
+    rig.world.put(row.clone(), ParameterRow::new(true).encode());
+    rig.publish(device, message("t", "x", 1));
+    let properties = warren_protocol::Properties::EMPTY;
+    rig.world.bytes(
+        service,
+        &publish_frames(1, "amq.topic", "t", properties, b"x"),
+    );
+    for _ in 0..100 {
+        rig.world.wait_ms(500);
+        rig.world.bytes(service, &[]);
+    }
+    rig.expect(device, &[]);
+    let said = rig.world.said(service);
+    assert!(said.len() == 1 && said[0].contains("import"), "{said:?}");
+    rig.world.bind("amq.topic", "q1", "t");
+    rig.world.write(Write::Delete { row });
+    rig.world.wait_ms(500);
+    rig.world.bytes(service, &[]);
+    rig.expect(device, &["PUBACK #1"]);
+    assert_eq!(rig.world.said(service), ["0 connection.unblocked()"]);
+    assert_eq!(levels(&rig.world, "q1").ready, 2);
 }

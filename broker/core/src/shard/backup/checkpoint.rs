@@ -10,9 +10,10 @@ use warren_cluster_core::ids::Time;
 use warren_cluster_core::machine::{CheckpointWriter, Context, Malformed};
 use warren_cluster_core::read::Reader;
 
-use super::BackupState;
+use super::{BackupState, Excess};
 use crate::ids::QueueId;
 use crate::shard::checkpoint::{BACKUP_CHUNK, read_references};
+use crate::shard::delivery::Length;
 use crate::shard::effect::Effect;
 use crate::shard::queue::annotations::Annotations;
 use crate::shard::queue::blocks::{Block, Blocks};
@@ -27,6 +28,9 @@ const RESTORED: u8 = 4;
 const REMOVED: u8 = 5;
 /// Messages have annotations only from cluster version 4, so no older node reads this record.
 const ANNOTATIONS: u8 = 6;
+/// These two records exist only from cluster version 6.
+const EXCESS: u8 = 7;
+const MIGRATED: u8 = 8;
 
 const CHUNK_BYTES: usize = 32 << 10;
 
@@ -105,6 +109,14 @@ impl BackupState {
         let restored = self.restored.iter();
         let restored = restored.map(|((queue, source), id)| [queue.0, *source, *id]);
         write_records(RESTORED, restored, emit);
+        let excess = self.excess.iter();
+        let excess = excess.map(|(id, it)| [id.0, it.end, it.length.messages, it.length.bytes]);
+        write_records(EXCESS, excess, emit);
+        write_records(
+            MIGRATED,
+            self.migrated.iter().map(|it| [it.0.0, *it.1]),
+            emit,
+        );
         if let Some(it) = &self.snapshot {
             let head = [
                 it.backup,
@@ -170,6 +182,15 @@ impl BackupState {
                     let key = (QueueId(first), reader.u64()?);
                     self.restored.insert(key, reader.u64()?);
                 }
+                EXCESS => {
+                    let end = reader.u64()?;
+                    let length = Length {
+                        messages: reader.u64()?,
+                        bytes: reader.u64()?,
+                    };
+                    self.excess.insert(QueueId(first), Excess { end, length });
+                }
+                MIGRATED => _ = self.migrated.insert(QueueId(first), reader.u64()?),
                 SNAPSHOT => {
                     let snapshot = self.snapshot.get_or_insert_default();
                     snapshot.backup = first;

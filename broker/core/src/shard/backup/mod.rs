@@ -12,6 +12,7 @@
 
 mod checkpoint;
 mod command;
+mod migrated;
 mod query;
 mod restore;
 mod serve;
@@ -25,6 +26,7 @@ use warren_cluster_core::broken;
 use warren_cluster_core::ids::{BodyLocation, Time};
 use warren_cluster_core::machine::{Bodies, Context, LiveRef};
 
+use self::restore::Excess;
 use super::Shard;
 use super::effect::Effect;
 use super::queue::Queue;
@@ -47,10 +49,13 @@ pub const RESTORE_CHECKS_SINCE: u32 = 4;
 /// The cluster version from which leaders send a body once for several queues, and from which all
 /// nodes can read a backup that stores it once.
 pub const SHARED_BODIES_SINCE: u32 = 5;
+/// The cluster version from which neither `x-expires` nor `drop-head` removes the messages that a
+/// restore adds.
+pub const LOSSLESS_RESTORES_SINCE: u32 = 6;
 /// The maximum number of earlier backups on which a new one can be based.
 const HISTORY_MAX: usize = 64;
 
-/// The replicated state of backups and restores.
+/// The replicated state of backups, restores and migrations.
 #[derive(Debug, Default)]
 pub(super) struct BackupState {
     snapshot: Option<Snapshot>,
@@ -59,6 +64,10 @@ pub(super) struct BackupState {
     history: VecDeque<u64>,
     /// The id of the latest message that each queue has received from each source.
     restored: BTreeMap<(QueueId, u64), u64>,
+    /// The `drop-head` queues that a restore has filled beyond their limits.
+    excess: BTreeMap<QueueId, Excess>,
+    /// The number of messages that migrations have stored in each queue.
+    migrated: BTreeMap<QueueId, u64>,
     /// The next queue and block of `removed` that the running checkpoint has to write.
     saving: Option<(QueueId, u64)>,
     /// The snapshot's annotations that the running checkpoint has to write, as of its beginning.
@@ -165,9 +174,16 @@ impl BackupState {
     }
 
     /// The queue was deleted, or is empty after a purge.
-    pub(super) fn forget_restores(&mut self, queue: QueueId) {
+    fn forget_restores(&mut self, queue: QueueId) {
         let all = (queue, 0)..=(queue, u64::MAX);
         self.restored.extract_if(all, |_, _| true).for_each(drop);
+        self.excess.remove(&queue);
+    }
+
+    /// The queue was deleted.
+    pub(super) fn forget(&mut self, queue: QueueId) {
+        self.forget_restores(queue);
+        self.migrated.remove(&queue);
     }
 
     fn removed(&self, queue: QueueId) -> Option<&Blocks<MessageRef>> {

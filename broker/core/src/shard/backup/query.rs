@@ -26,6 +26,9 @@ pub enum Query {
     /// Asks how many messages queues hold. Answered by [`Response::Contents`]. Needs
     /// [`super::RESTORE_CHECKS_SINCE`].
     Contents(Vec<QueueId>),
+    /// Keeps the shard's queues from expiring for one lease. Answered by an empty
+    /// [`Response::Restored`]. Needs [`super::LOSSLESS_RESTORES_SINCE`].
+    KeepQueues,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -1,14 +1,69 @@
-//! Applies the command that puts a message from a backup into a queue.
+//! Applies the command that puts a message from a backup into a queue, and keeps the queue's length
+//! limit and `x-expires` from undoing that.
 
-use warren_cluster_core::ids::{BodyLocation, Time};
+use warren_cluster_core::ids::{BodyLocation, Instant, Time};
 use warren_cluster_core::machine::Context;
 
-use super::Restore;
+use super::{BackupState, LEASE_MILLIS, LOSSLESS_RESTORES_SINCE, Restore};
+use crate::definitions::Overflow;
+use crate::ids::QueueId;
 use crate::message;
 use crate::shard::Shard;
+use crate::shard::delivery::{Length, Limits};
 use crate::shard::effect::Effect;
+use crate::shard::queue::Queue;
+
+/// How far a restore has filled a queue beyond its limits. Unacknowledged messages do not count
+/// towards a limit, but are ready after a restore.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Excess {
+    /// The id after the last restored message.
+    pub(super) end: u64,
+    pub(super) length: Length,
+}
+
+impl BackupState {
+    /// The length by which a queue may exceed its limits, until its restored messages have left.
+    pub(in crate::shard) fn excess(&self, queue: &Queue) -> Length {
+        let oldest = || queue.messages.first_from(0);
+        let is_left = |it: &&Excess| oldest().is_some_and(|(id, _)| id < it.end);
+        let excess = self.excess.get(&queue.id).filter(is_left);
+        excess.map_or_else(Length::default, |it| it.length)
+    }
+
+    fn record_excess(&mut self, queue: &Queue) {
+        // The limit of a recent-history queue is the length of its history.
+        let options = queue.options.as_ref();
+        let options = options.filter(|it| it.overflow == Overflow::DropHead && !it.remembers);
+        let Some(limits) = options.and_then(|it| Limits::of(it)) else {
+            return;
+        };
+        let length = limits.excess_of(Length {
+            messages: queue.messages.len(),
+            bytes: queue.bytes,
+        });
+        if length != Length::default() {
+            let end = queue.next;
+            self.excess.insert(queue.id, Excess { end, length });
+        }
+    }
+}
 
 impl Shard {
+    /// The time until which a restore keeps the queue from expiring, if that is after `now`. The
+    /// period of a restored queue starts at the end of the restore.
+    pub(in crate::shard) fn kept_by_restore(
+        &self,
+        queue: QueueId,
+        now: Instant,
+    ) -> Option<Instant> {
+        let restoring_at = self.leader.backup.restoring_at?;
+        let expires = self.slots.get(queue)?.queue.options.as_ref()?.expires;
+        let period = expires.filter(|_| self.backup.has_restored(queue));
+        let until = restoring_at.plus_millis(period.unwrap_or(0).max(LEASE_MILLIS));
+        (now < until).then_some(until)
+    }
+
     /// Neither a `reject-publish` limit nor deduplication refuses the message, because its queue
     /// has accepted it before.
     pub(super) fn restore_message(
@@ -69,6 +124,9 @@ impl Shard {
         queue.set_delivery_count(id..=id, restore.delivery_count);
         // A consumer may have processed the message after the backup was made.
         queue.mark_delivered(id, band);
+        if self.versions.cluster >= LOSSLESS_RESTORES_SINCE {
+            self.backup.record_excess(queue);
+        }
         self.leader
             .enqueued((at, slot), id, (state.expiry, band), false);
     }

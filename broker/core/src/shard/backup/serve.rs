@@ -43,6 +43,8 @@ pub(in crate::shard) struct Serving {
     queries: Vec<(Box<Query>, SessionId, Token)>,
     /// The running backup and the end of its lease, which is `None` once the release is proposed.
     lease: Option<(u64, Option<Instant>)>,
+    /// The time of the latest [`Query::KeepQueues`].
+    pub(super) restoring_at: Option<Instant>,
 }
 
 impl Serving {
@@ -131,6 +133,10 @@ impl Shard {
         let backup = match query {
             Query::Restored(sources) => return Some(self.restored_ids(sources)),
             Query::Contents(queues) => return Some(self.queue_contents(queues)),
+            Query::KeepQueues => {
+                self.leader.backup.restoring_at = Some(context.now.mono);
+                return Some(Response::Restored(Vec::new()));
+            }
             Query::Status { backup } | Query::Index { backup, .. } | Query::Read { backup, .. } => {
                 *backup
             }

@@ -75,6 +75,7 @@ pub(in crate::shard) fn put_query(query: &Query, out: &mut impl BufMut) {
             out.put_u8(4);
             put_list(queues, out, |it, out| out.put_u64_le(it.0));
         }
+        Query::KeepQueues => out.put_u8(6),
     }
 }
 
@@ -94,6 +95,7 @@ pub(in crate::shard) fn query(reader: &mut Reader<'_>) -> Result<Query, Malforme
         },
         3 => Query::Restored(list(reader, position)?),
         4 => Query::Contents(list(reader, |reader| reader.u64().map(QueueId))?),
+        6 => Query::KeepQueues,
         _ => return Err(reader.malformed("unknown backup query")),
     })
 }

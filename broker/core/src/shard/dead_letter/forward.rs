@@ -55,7 +55,7 @@ pub(super) struct TargetSender {
     reduced: Option<usize>,
     /// Dead letters up to this number may exceed the queue's limit.
     exceed_upto: u64,
-    /// An MQTT store waits for this target, and all its other subscribers wait with it.
+    /// A message of an MQTT store waits for this target, and its other subscribers wait with it.
     blocks_store: bool,
     /// The end of the pause in which nothing is sent to the target.
     again: Option<Instant>,
@@ -173,16 +173,21 @@ impl Forwarding {
         self.senders.get_mut(&target)
     }
 
-    /// Whether an MQTT store must wait for one of these targets. A full queue then takes its
-    /// backlog beyond its limit, because the store would otherwise wait indefinitely.
-    pub(super) fn blocks_store(&mut self, to: &[(Target, Vec<QueueId>)], letters: &Outbox) -> bool {
-        let mut blocks = false;
+    /// The target for which the message of an MQTT store must wait. A full queue then takes its
+    /// backlog beyond its limit, because the topic's other subscribers would otherwise wait
+    /// indefinitely.
+    pub(super) fn blocks_store(
+        &mut self,
+        to: &[(Target, Vec<QueueId>)],
+        letters: &Outbox,
+    ) -> Option<Target> {
+        let mut blocks = None;
         for (target, _) in to.iter().filter(|_| letters.bytes() >= CROWDED_BYTES / 2) {
             if let Some(sender) = self.senders.get_mut(target)
                 && sender.is_blocked()
                 && letters.count(*target) >= backlog(letters)
             {
-                (sender.blocks_store, blocks) = (true, true);
+                (sender.blocks_store, blocks) = (true, Some(*target));
             }
         }
         blocks

@@ -84,26 +84,6 @@ impl Forwarding {
         }
     }
 
-    /// Suspends an MQTT store from this message on, as after a failed lookup. A parked message
-    /// would be overtaken by a newer value of its topic if its target were unbound (rule 21).
-    pub(super) fn suspend_store(&mut self, store: QueueId, message: MessageId, now: Instant) {
-        let urgency = Urgency::Passing;
-        self.cancel_routing(|of| of == store);
-        self.put_back((urgency, store, message.0));
-        self.unrouted
-            .reclassify(store, &[urgency], Urgency::Suspended);
-        let failed = Lookup {
-            batch: None,
-            node: NodeId(0),
-            below: 0,
-            urgency,
-        };
-        self.lookups.pending.insert(store, failed);
-        self.lookups
-            .retry_at
-            .get_or_insert_with(|| now.plus_millis(AGAIN_MILLIS));
-    }
-
     fn resume(&mut self, queue: QueueId) {
         if let Some(lookup) = self.lookups.pending.remove(&queue) {
             let urgency = self.urgency(lookup.urgency, queue);

@@ -3,7 +3,8 @@
 //! A dead message first waits to be routed (`pending`). The node routes it (`routing`), and the
 //! route is logged (`apply`), which adds one copy per target to the `outbox`. Such a copy is a
 //! *dead letter*, and the leader sends it to its target (`forward`). Messages without a route may
-//! wait in `unroutable`. Delayed and held messages take the same path.
+//! wait in `unroutable`. Delayed and held messages take the same path, and so do those of MQTT
+//! stores (`store_order`).
 //!
 //! Invariants:
 //! - nothing is sent before the log has its route;
@@ -18,6 +19,7 @@ mod lookups;
 pub(super) mod outbox;
 pub(super) mod pending;
 mod routing;
+mod store_order;
 mod unroutable;
 mod window;
 
@@ -38,6 +40,7 @@ use crate::ids::{MessageId, QueueId};
 use forward::TargetSender;
 use lookups::Lookups;
 use outbox::Outbox;
+use store_order::{Keys, StoreOrder};
 
 /// Above this many bytes in the outbox, which only blocked targets cause, a shard routes few
 /// messages at a time. That leaves capacity for many more blocked targets.
@@ -52,7 +55,8 @@ pub(super) struct Forwarding {
     /// Unrouted messages that a purge has selected for removal.
     purged: Unrouted,
     /// Messages that the node is routing, oldest first, with the estimated size of a dead letter.
-    routing: VecDeque<(Unsent, u64)>,
+    /// Only the messages of MQTT stores have keys.
+    routing: VecDeque<(Unsent, u64, Option<Keys>)>,
     /// Routes that are proposed and not applied, oldest first.
     posting: VecDeque<Posting>,
     /// The number and bytes of the dead letters that the messages in `routing` and `posting` will
@@ -68,6 +72,7 @@ pub(super) struct Forwarding {
     corrupt_again: Option<Instant>,
     unroutable: Unroutable,
     lookups: Lookups,
+    stores: StoreOrder,
     /// Routing pauses until this time, because the definitions are stale.
     paused_until: Option<Instant>,
     /// The last message was a delayed or held one. These alternate with dead letters.
@@ -172,7 +177,7 @@ impl Forwarding {
     pub(super) fn deadline(&self) -> Option<Instant> {
         let own = earlier(self.paused_until, self.corrupt_again);
         let own = earlier(own, earlier(self.unroutable.again, self.route_again));
-        let own = earlier(own, self.lookups.retry_at);
+        let own = earlier(own, earlier(self.lookups.retry_at, self.stores.retry_at));
         if self.senders.is_empty() {
             return own;
         }
@@ -188,7 +193,8 @@ impl Forwarding {
             return;
         }
         self.is_due = true;
-        for run in self.take_waiting(queue) {
+        let of_store = self.stores.take(queue).into_iter().map(|id| (id, id));
+        for run in self.take_waiting(queue).into_iter().chain(of_store) {
             self.note_dead(Urgency::Leaving, queue, run);
         }
         self.unrouted.expedite(queue);
@@ -236,6 +242,7 @@ impl Forwarding {
         self.is_due = true;
         self.end_routing(queue);
         self.take_waiting(queue);
+        self.stores.take(queue);
         self.purged.remove(Urgency::Dead, queue);
         while let Some((&(_, id), _)) = self.released.range((queue, 0)..=(queue, u64::MAX)).next() {
             self.end_release(queue, id);
@@ -262,6 +269,7 @@ impl Forwarding {
             self.note_dead(Urgency::Dead, queue, (id, id));
         }
         self.retry_lookups(now);
+        self.retry_stores(now);
     }
 
     fn put_back(&mut self, (urgency, queue, id): Unsent) {

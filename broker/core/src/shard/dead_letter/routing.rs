@@ -8,6 +8,7 @@ use std::sync::Arc;
 use warren_cluster_core::broken;
 use warren_cluster_core::machine::{Allowance, Context};
 
+use super::store_order::keys_of;
 use super::{CORRUPT_MILLIS, CROWDED_BYTES, Forwarding, Posting, Source};
 use crate::definitions::DeadLetterTarget;
 use crate::definitions::mqtt::StoreOptions;
@@ -48,18 +49,18 @@ impl Forwarding {
     pub(super) fn position(&self, queue: QueueId, message: MessageId) -> Option<usize> {
         self.routing
             .iter()
-            .position(|(it, _)| (it.1, it.2) == (queue, message.0))
+            .position(|(it, ..)| (it.1, it.2) == (queue, message.0))
     }
 
     /// Ignores the outstanding answers for these queues. Their messages are routed again later.
     pub(super) fn cancel_routing(&mut self, concerns: impl Fn(QueueId) -> bool) {
-        for (unsent, bytes) in std::mem::take(&mut self.routing).into_iter().rev() {
+        for (unsent, bytes, keys) in std::mem::take(&mut self.routing).into_iter().rev() {
             if concerns(unsent.1) {
                 self.expected -= 1;
                 self.expected_bytes -= bytes;
                 self.put_back(unsent);
             } else {
-                self.routing.push_front((unsent, bytes));
+                self.routing.push_front((unsent, bytes, keys));
             }
         }
     }
@@ -67,6 +68,7 @@ impl Forwarding {
     /// Proposes an empty route, which removes the message.
     fn discard(&mut self, (queue, id): (QueueId, u64), context: &mut Context<'_, Effect>) {
         self.end_release(queue, id);
+        self.leave_store_order((queue, id));
         self.expected += 1;
         self.posting.push_back(Posting {
             message: (queue, MessageId(id)),
@@ -188,6 +190,7 @@ impl Forwarding {
         };
         let Some(message) = dead.messages.get(id).filter(|it| !it.is_routed()) else {
             self.end_release(queue, id);
+            self.leave_store_order((queue, id));
             return true;
         };
         let (place, len) = (message.place, message.len);
@@ -205,13 +208,12 @@ impl Forwarding {
             }
             // The body is corrupt. The message stays until it is repaired or the queue is deleted.
             self.end_release(queue, id);
+            self.leave_store_order((queue, id));
             if self.deleting.contains(&queue) {
                 source.counters.count_discards(queue, Discard::Corrupt, 1);
                 self.discard((queue, id), context);
             } else {
-                self.corrupt.push((urgency, queue, id));
-                let again = context.now.mono.plus_millis(CORRUPT_MILLIS);
-                self.corrupt_again.get_or_insert(again);
+                self.retry_corrupt((urgency, queue, id), context);
             }
             return true;
         };
@@ -221,7 +223,9 @@ impl Forwarding {
         let (_, targets) =
             known.get_or_insert_with(|| (selector, slot.queue.targets_of(message).into()));
         let estimate = u64::from(len) + DEATH_BYTES;
-        self.routing.push_back(((urgency, queue, id), estimate));
+        let keys = slot.queue.store_options().map(|_| keys_of(&bytes));
+        self.routing
+            .push_back(((urgency, queue, id), estimate, keys));
         self.expected += 1;
         self.expected_bytes += estimate;
         context.effects.push(Effect::RouteRequest(DeadMessage {
@@ -238,6 +242,12 @@ impl Forwarding {
         true
     }
 
+    fn retry_corrupt(&mut self, message: (Urgency, QueueId, u64), context: &Context<'_, Effect>) {
+        self.corrupt.push(message);
+        let again = context.now.mono.plus_millis(CORRUPT_MILLIS);
+        self.corrupt_again.get_or_insert(again);
+    }
+
     /// Proposes the route of a message, unless the message has to wait.
     pub(super) fn handle_route(
         &mut self,
@@ -248,7 +258,7 @@ impl Forwarding {
         context: &mut Context<'_, Effect>,
     ) {
         let at = self.position(queue, message);
-        let Some((_, estimate)) = at.and_then(|at| self.routing.remove(at)) else {
+        let Some((_, estimate, keys)) = at.and_then(|at| self.routing.remove(at)) else {
             return;
         };
         self.expected -= 1;
@@ -269,17 +279,19 @@ impl Forwarding {
         for run in self.unroutable.over(queue, message.0) {
             self.note_dead(Urgency::Dead, queue, run);
         }
-        let is_store = slot.queue.store_options().is_some();
-        if can_wait && is_store && self.blocks_store(to, source.outbox) {
-            return self.suspend_store(queue, message, context.now.mono);
+        if let Some(keys) = keys {
+            let (message, now) = ((queue, message.0), context.now.mono);
+            if can_wait && self.parks_in_store((message, keys), to, source.outbox, now) {
+                return;
+            }
+            self.leave_store_order(message);
         }
         if can_wait
-            && !is_store
+            && keys.is_none()
             && let Some(sender) = self.blocking_sender(to, released_by, source.outbox)
         {
-            sender
-                .parked
-                .push(Urgency::Dead, queue, (message.0, message.0));
+            let id = message.0;
+            sender.parked.push(Urgency::Dead, queue, (id, id));
             return;
         }
         if to.is_empty() || dropped > 0 {

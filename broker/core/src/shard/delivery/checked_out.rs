@@ -10,7 +10,8 @@ pub(crate) enum State {
     Leaving,
     /// Requeued. It is delivered before newer messages.
     Requeued,
-    /// Requeued, and waiting for its retry delay. See [`super::delayed_retry`].
+    /// Requeued, and waiting for its retry delay ([`super::delayed_retry`]) or for another consumer
+    /// ([`super::set_aside`]).
     AwaitingRetry,
 }
 

@@ -145,7 +145,7 @@ impl Delivery {
                 if !self.extras.requeued.remove(id) {
                     self.extras.levels.remove(id);
                 }
-                self.extras.awaiting_retry.set(id, None);
+                self.extras.end_wait(id);
                 self.held += 1;
                 self.holders.hold_message(slot);
             }

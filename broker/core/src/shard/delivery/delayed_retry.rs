@@ -55,12 +55,17 @@ impl Delivery {
         }
     }
 
-    /// The number of messages that are ready or wait for a retry.
+    /// The number of messages that are ready, wait for a retry or are set aside.
     pub(crate) fn waiting(&self, queue: &Queue) -> u64 {
-        self.ready(queue) + self.extras.awaiting_retry.len() as u64
+        self.ready(queue) + self.extras.unavailable()
     }
 
-    pub(super) fn awaits_retry(&self, id: u64) -> bool {
+    pub(crate) fn awaiting_retry(&self) -> u64 {
+        self.extras.awaiting_retry.len() as u64
+    }
+
+    /// Whether the message waits for a retry or is set aside.
+    pub(crate) fn awaits_retry(&self, id: u64) -> bool {
         let entry = self.checked_out.get(id);
         entry.is_some_and(|entry| entry.state == State::AwaitingRetry)
     }
@@ -70,7 +75,7 @@ impl Delivery {
         let entry = self.checked_out.get_mut(id);
         if let Some(entry) = entry.filter(|entry| entry.state == State::AwaitingRetry) {
             entry.state = State::Requeued;
-            self.extras.awaiting_retry.set(id, None);
+            self.extras.end_wait(id);
             self.extras.requeued.push(id);
             if let Some(groups) = self.groups_mut() {
                 groups.requeued(id);

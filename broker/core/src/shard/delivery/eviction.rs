@@ -16,7 +16,7 @@ use crate::shard::stats::Counters;
 
 use super::checked_out::State;
 use super::settling::{Runs, add_run, add_to_runs};
-use super::{Delivery, Limits, ServeContext};
+use super::{Delivery, Length, Limits, ServeContext};
 
 /// The next message to deliver.
 pub(super) struct Head<'a> {
@@ -128,7 +128,7 @@ impl Delivery {
             next = next.min(due);
         }
         for &run in expired.iter() {
-            if self.next_retry().is_some() {
+            if self.extras.unavailable() > 0 {
                 (run.0..=run.1).for_each(|id| self.end_retry_delay(id));
             }
             self.evict(queue, run, Some(DeathReason::Expired), serve, bodies);
@@ -141,11 +141,11 @@ impl Delivery {
     }
 
     /// Enforces the length limit of a `drop-head` queue, but not on the messages from `kept_from`
-    /// on. Returns true if the budget did not suffice.
+    /// on. The queue may exceed it by `excess`. Returns true if the budget did not suffice.
     pub(crate) fn enforce_length(
         &mut self,
         queue: &mut Queue,
-        kept_from: Option<u64>,
+        (kept_from, excess): (Option<u64>, Length),
         serve: ServeContext,
         bodies: &mut dyn Bodies,
         budget: &mut u64,
@@ -157,6 +157,7 @@ impl Delivery {
         let Some(limits) = options
             .filter(|options| options.overflow == Overflow::DropHead)
             .and_then(|options| Limits::of(options))
+            .map(|limits| limits.raised_by(excess))
         else {
             return false;
         };
@@ -182,6 +183,9 @@ impl Delivery {
             *budget -= 1;
             // As in RabbitMQ, this drops the next message to be delivered, whatever its priority.
             let head = self.head(queue).map(|head| head.id);
+            let aside = self.first_set_aside();
+            let aside = aside.filter(|id| head.is_none_or(|head| *id < head));
+            let head = aside.inspect(|id| self.end_retry_delay(*id)).or(head);
             let Some(id) = head.filter(|id| kept_from.is_none_or(|kept| *id < kept)) else {
                 break;
             };
@@ -339,7 +343,10 @@ impl Delivery {
         let extras = self.extras.allocated();
         if self.seen <= self.cursor
             && extras.is_none_or(|it| {
-                it.requeued.is_empty() && it.levels.is_empty() && it.skipped.is_empty()
+                it.requeued.is_empty()
+                    && it.levels.is_empty()
+                    && it.skipped.is_empty()
+                    && it.aside.is_none()
             })
         {
             let (id, message) = queue.messages.first_from(self.cursor)?;
@@ -357,6 +364,9 @@ impl Delivery {
     /// Like [`Self::head`], if the delivery order differs from the order of arrival.
     #[inline(never)]
     fn head_by_priority<'a>(&mut self, queue: &'a Queue) -> Option<Head<'a>> {
+        if self.extras.aside.is_some() {
+            self.offer_withheld();
+        }
         let requeued = self.extras.requeued.first();
         if self.cursor < self.extras.unclaimed_below
             && let Some(next) = self.next_in_order(queue)

@@ -12,6 +12,7 @@ use super::priorities::{PriorityLevels, Unsorted};
 use super::purge_and_close::{Closer, Purge};
 use super::requeued::Requeued;
 use super::run_set::RunSet;
+use super::set_aside::SetAside;
 use super::{Delivery, Get};
 use crate::ids::{Holder, MessageId};
 use crate::shard::compact::Empty;
@@ -51,6 +52,7 @@ pub(super) struct Extras {
     pub(super) requeued: Requeued,
     /// The messages in a retry delay, by its end on the monotonic clock.
     pub(super) awaiting_retry: Deadlines<Instant, u64>,
+    pub(super) aside: Option<Box<SetAside>>,
     /// The ready messages that are ordered by priority instead of by id.
     pub(super) levels: PriorityLevels,
     pub(super) unsorted: Option<Unsorted>,
@@ -93,6 +95,7 @@ impl Empty for Extras {
     const EMPTY: &'static Self = &Self {
         requeued: Requeued::NONE,
         awaiting_retry: Deadlines::NONE,
+        aside: None,
         levels: PriorityLevels::NONE,
         unsorted: None,
         groups: None,
@@ -144,10 +147,27 @@ impl Extras {
         }
     }
 
+    /// The number of messages that wait for a retry or are set aside.
+    #[inline]
+    pub(super) fn unavailable(&self) -> u64 {
+        self.awaiting_retry.len() as u64 + self.aside.as_ref().map_or(0, |it| it.len())
+    }
+
+    /// Records that a message no longer waits for a retry, and is no longer set aside.
+    pub(super) fn end_wait(&mut self, id: u64) {
+        self.awaiting_retry.set(id, None);
+        if let Some(aside) = &mut self.aside {
+            aside.remove(id);
+        }
+    }
+
     /// Forgets a message that has left the queue.
     #[inline]
     pub(super) fn forget(&mut self, id: u64) {
         self.requeued.forget(id);
+        if let Some(aside) = &mut self.aside {
+            aside.forget(id);
+        }
         if let Some(groups) = &mut self.groups {
             groups.removed(id);
         }
@@ -159,6 +179,7 @@ impl Extras {
         let Self {
             requeued,
             awaiting_retry,
+            aside,
             levels,
             unsorted: None,
             groups: None,
@@ -186,6 +207,7 @@ impl Extras {
         };
         requeued.is_unused()
             && awaiting_retry.len() == 0
+            && aside.as_ref().is_none_or(|it| it.is_unused())
             && levels.is_empty()
             && claimed.is_empty()
             && *unclaimed_below <= cursor

@@ -5,7 +5,7 @@
 //! - A holder's `held` is the number of checked-out messages that refer to its slot.
 //! - A holder that is not consuming, holding messages or waiting has no slot.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use warren_cluster_core::broken;
 use warren_cluster_core::ids::NodeId;
@@ -546,6 +546,15 @@ impl Holders {
                 messages: DeliveredList::from_buf([message]),
             });
         }
+    }
+
+    /// The slot of the first consumer with credit that is not one of these.
+    pub(super) fn next_except(&self, others: &BTreeSet<Holder>) -> Option<u32> {
+        let mut slots = self.rotation.iter().map(|it| it.1);
+        slots.find(|it| {
+            self.state(*it)
+                .is_some_and(|it| !others.contains(&it.holder))
+        })
     }
 
     pub(super) fn is_in_ring(&self, slot: u32) -> bool {

@@ -62,6 +62,21 @@ impl Limits {
             || self.bytes.is_some_and(|most| length.bytes > most)
     }
 
+    /// The part of a length that is above the limits.
+    pub(crate) fn excess_of(self, length: Length) -> Length {
+        length.without(Length {
+            messages: self.messages.unwrap_or(u64::MAX),
+            bytes: self.bytes.unwrap_or(u64::MAX),
+        })
+    }
+
+    pub(super) fn raised_by(self, length: Length) -> Self {
+        Self {
+            messages: self.messages.map(|it| it.saturating_add(length.messages)),
+            bytes: self.bytes.map(|it| it.saturating_add(length.bytes)),
+        }
+    }
+
     pub(crate) fn count_bytes(self) -> bool {
         self.bytes.is_some()
     }

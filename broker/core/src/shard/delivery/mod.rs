@@ -33,6 +33,7 @@ mod quarantine;
 mod requeued;
 mod rotation;
 mod run_set;
+mod set_aside;
 mod settling;
 mod single_active_consumer;
 #[cfg(test)]
@@ -153,7 +154,7 @@ impl Delivery {
     /// The number of messages that can be delivered now.
     pub(crate) fn ready(&self, queue: &Queue) -> u64 {
         let extras = self.extras.allocated();
-        let others = extras.map_or(0, |it| it.doomed + it.awaiting_retry.len() as u64);
+        let others = extras.map_or(0, |it| it.doomed + it.unavailable());
         queue.messages.len() - self.held - self.leaving - others
     }
 
@@ -466,7 +467,14 @@ impl Delivery {
         let may_park = parking.backlog.may_park(congested);
         let first_effect = context.effects.len();
         let mut waits = false;
-        while let Some((slot, auto_ack)) = self.holders.next_consumer() {
+        let has_set_aside = self.extras.aside.is_some();
+        loop {
+            if has_set_aside {
+                self.offer_declined();
+            }
+            let Some((slot, auto_ack)) = self.holders.next_consumer() else {
+                break;
+            };
             if may_park && self.ready(queue) > 0 && self.holders.park_first(parking, congested) {
                 self.end_batch();
                 continue;

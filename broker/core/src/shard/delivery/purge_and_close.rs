@@ -52,6 +52,9 @@ impl Delivery {
         context: &mut Context<'_, Effect>,
     ) -> Option<Box<Groups>> {
         self.wake(queue, Instant(u64::MAX), &mut { u64::MAX });
+        while let Some(id) = self.first_set_aside() {
+            self.end_retry_delay(id);
+        }
         let messages = self.ready(queue);
         let mut kept = Runs::default();
         let mut back = 0;

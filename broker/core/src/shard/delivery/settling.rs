@@ -42,6 +42,9 @@ impl Delivery {
             Verdict::Requeue { .. } | Verdict::Unsent => {
                 self.requeue(queue, slot, ids, settle.verdict, serve, bodies)
             }
+            Verdict::Withheld | Verdict::TooLarge => {
+                self.set_aside(queue, (slot, settle), serve, bodies)
+            }
         };
         if matches!(settle.verdict, Verdict::Reject) {
             self.count_dead(DeathReason::Rejected, u64::from(count));

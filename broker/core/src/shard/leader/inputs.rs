@@ -229,7 +229,11 @@ impl Shard {
                     // deduplication value.
                     delivery.propose(&slot.queue, context);
                 }
-                if let Verdict::Requeue { .. } | Verdict::Unsent = settle.verdict {
+                if !matches!(settle.verdict, Verdict::Ack | Verdict::Reject) {
+                    if let dropped @ 1.. = delivery.take_too_large() {
+                        let reason = Discard::PacketTooLarge;
+                        self.counters.count_discards(settle.queue, reason, dropped);
+                    }
                     self.leader.timers.check_length(slot);
                     if settle.stops_consumer() {
                         self.detach(settle.queue, settle.holder, context);

@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 
 use warren_cluster_core::ids::Time;
 
-use super::{Address, Owner, Publisher};
+use super::{Address, Owner, Publisher, publisher_of};
 use crate::ids::QueueId;
 use crate::shard::queue::Queue;
 use crate::shard::queue::store::Entry;
@@ -18,8 +18,9 @@ pub(in crate::shard) struct MqttIndex {
     /// The session of each session queue.
     pub(super) queues: BTreeMap<QueueId, Address>,
     pub(super) deadlines: BTreeSet<(Time, Address)>,
-    /// The messages that are being forwarded.
-    pub(super) forwarding: BTreeSet<(Publisher, u64)>,
+    /// The messages that are being forwarded, with the whole hash of their client. A checkpoint
+    /// lacks that hash, so all clients with the same 16 bits wait for its messages.
+    pub(super) forwarding: BTreeMap<(Publisher, u64), Option<u64>>,
     checkpoint_bytes: u64,
 }
 
@@ -38,7 +39,7 @@ impl MqttIndex {
         if let Some(dead) = queue.dead().filter(|_| queue.store_options().is_some()) {
             let all = dead.messages.range(0..=u64::MAX);
             self.forwarding
-                .extend(all.map(|(id, it)| ((queue.id, it.delivery_count), id)));
+                .extend(all.map(|(id, it)| (((queue.id, it.delivery_count), id), None)));
         }
     }
 
@@ -83,9 +84,10 @@ impl MqttIndex {
         }
     }
 
-    /// Whether a message of this publisher with an id below `end` is being forwarded.
-    pub(super) fn is_forwarding(&self, publisher: Publisher, end: u64) -> bool {
+    /// Whether a message of this client with an id below `end` is being forwarded.
+    pub(super) fn is_forwarding(&self, (store, client): (QueueId, u64), end: u64) -> bool {
+        let publisher = publisher_of(store, client);
         let mut ids = self.forwarding.range((publisher, 0)..(publisher, end));
-        ids.next().is_some()
+        ids.any(|(_, hash)| hash.is_none_or(|it| it == client))
     }
 }

@@ -17,7 +17,7 @@ use super::read::Page;
 use super::retained::fits_quota;
 use super::{
     ConnectRequest, EndReason, MqttIndex, MqttInput, MqttReply, MqttRequest, Owner, PacketStep,
-    Publisher, SessionRecord, command, inspect, publisher_of,
+    Publisher, SKEW_MILLIS, SessionRecord, command, inspect, publisher_of,
 };
 use crate::definitions::mqtt::StoreOptions;
 use crate::ids::{Holder, QueueId, SessionId, Token};
@@ -44,6 +44,8 @@ const AGAIN_MILLIS: u64 = 5;
 const STEP_TOPICS: usize = 4096;
 /// The cost of starting a page, in examined topics.
 const PAGE_COST: usize = 8;
+/// The maximum number of ids in one [`MqttReply::Lifetimes`].
+const LIFETIMES_MAX: u64 = 256;
 /// The number of waiting flushes per client id. Each connection can leave one behind.
 const FLUSHES_MAX: usize = 4;
 /// On a full disk, subscribers must still connect to drain their queues. Only wills above this size
@@ -84,6 +86,20 @@ pub(super) fn reply_to(
     context: &mut Context<'_, Effect>,
 ) {
     answer(owner.session, token, Reply::Mqtt(Box::new(reply)), context);
+}
+
+/// A message counts as expired only when the next leader's clock would agree.
+fn lifetimes(queue: Option<&Queue>, first: u64, now: Time) -> Vec<u32> {
+    let ids = queue.map_or(0, |it| it.next.saturating_sub(first));
+    let mut millis = vec![0; ids.clamp(1, LIFETIMES_MAX) as usize];
+    let ids = first..=first.saturating_add(millis.len() as u64 - 1);
+    for (id, message) in queue.iter().flat_map(|it| it.messages.range(ids.clone())) {
+        let end = message
+            .expiry()
+            .map_or(u64::MAX, |it| it.0.saturating_add(SKEW_MILLIS));
+        millis[(id - first) as usize] = end.saturating_sub(now.0).min(u32::MAX.into()) as u32;
+    }
+    millis
 }
 
 fn cancel(queue: QueueId, holder: Holder, context: &mut Context<'_, Effect>) {
@@ -141,7 +157,7 @@ impl MqttLeader {
         if !index.forwarding.is_empty()
             && let Some(message) = queue.dead().and_then(|it| it.messages.get(id))
             && let publisher = (queue.id, message.delivery_count)
-            && index.forwarding.remove(&(publisher, id))
+            && index.forwarding.remove(&(publisher, id)).is_some()
             && self.flushes.contains_key(&publisher)
         {
             self.progressed.insert(publisher);
@@ -236,7 +252,7 @@ impl Shard {
         while let Some(publisher) = self.leader.mqtt.progressed.pop_first() {
             let flushes = self.leader.mqtt.flushes.remove(&publisher);
             for (end, input) in flushes.unwrap_or_default() {
-                self.check_flush((publisher, end), input, context);
+                self.check_flush(end, input, context);
             }
         }
         self.serve_reads(context);
@@ -246,6 +262,10 @@ impl Shard {
     fn handle_request(&mut self, input: MqttInput, context: &mut Context<'_, Effect>) {
         let (owner, token) = (input.owner, input.token);
         let store = self.open_queue(input.store);
+        if let MqttRequest::Lifetimes(first) = input.request {
+            let reply = MqttReply::Lifetimes(lifetimes(store, first.0, context.now.wall));
+            return reply_to(owner, token, reply, context);
+        }
         let Some(store) = store.filter(|it| it.store_options().is_some()) else {
             return answer(owner.session, token, Reply::NoQueue, context);
         };
@@ -255,10 +275,7 @@ impl Shard {
                 self.leader.mqtt.watches.insert(owner, token);
                 return self.leader.mqtt.unwatched.set(owner, None);
             }
-            MqttRequest::Flush { publisher } => {
-                let awaited = (publisher_of(store.id, *publisher), store.next);
-                return self.check_flush(awaited, input, context);
-            }
+            MqttRequest::Flush { .. } => return self.check_flush(store.next, input, context),
             MqttRequest::Watch => Some(MqttReply::Ended(EndReason::Lost)),
             MqttRequest::Adopt { queue, .. }
                 if !is_owner && self.mqtt.queues.contains_key(queue) =>
@@ -342,12 +359,10 @@ impl Shard {
     }
 
     /// Answers a flush, or keeps it while the publisher has messages below `end`.
-    fn check_flush(
-        &mut self,
-        (publisher, end): (Publisher, u64),
-        input: MqttInput,
-        context: &mut Context<'_, Effect>,
-    ) {
+    fn check_flush(&mut self, end: u64, input: MqttInput, context: &mut Context<'_, Effect>) {
+        let MqttRequest::Flush { publisher: client } = input.request else {
+            return;
+        };
         let reply = match self.open_queue(input.store).and_then(Queue::store_options) {
             None => return answer(input.owner.session, input.token, Reply::NoQueue, context),
             // A batch is stored even if its publishes were ignored. A connection that is still the
@@ -355,7 +370,8 @@ impl Shard {
             Some(StoreOptions::Sessions { .. }) if !self.mqtt.owners.contains_key(&input.owner) => {
                 MqttReply::Ended(EndReason::Lost)
             }
-            Some(_) if self.mqtt.is_forwarding(publisher, end) => {
+            Some(_) if self.mqtt.is_forwarding((input.store, client), end) => {
+                let publisher = publisher_of(input.store, client);
                 let flushes = self.leader.mqtt.flushes.entry(publisher).or_default();
                 let of_client = |it: &(u64, MqttInput)| it.1.request == input.request;
                 if flushes.iter().filter(|it| of_client(it)).count() >= FLUSHES_MAX

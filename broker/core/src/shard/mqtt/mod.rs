@@ -44,15 +44,16 @@ pub use inspect::{LISTED_MAX, Listing, Query, RetainedSummary, SessionSummary};
 pub use leader::LOST_MILLIS;
 pub(super) use leader::MqttLeader;
 pub use request::{
-    ConnectRequest, Connected, EndReason, INCOMING_MAX, MqttInput, MqttReply, MqttRequest,
-    OUTGOING_MAX, PacketStep, RETAINED_MAX, RestoredWill, SessionRecord, UNSENT_FILTERS_MAX, Will,
+    ConnectRequest, Connected, EndReason, INCOMING_MAX, LIFETIMES_SINCE, MqttInput, MqttReply,
+    MqttRequest, OUTGOING_MAX, PacketStep, RETAINED_MAX, RestoredWill, SKEW_MILLIS, SessionRecord,
+    UNSENT_FILTERS_MAX, Will,
 };
 
 /// A store and the id of one of its messages.
 type Address = (QueueId, u64);
 
 /// A store and 16 bits of a client's hash. A store's messages are never delivered, so they keep
-/// those bits in their delivery count. Clients with equal bits merely wait for each other.
+/// those bits in their delivery count.
 type Publisher = (QueueId, u16);
 
 fn publisher_of(store: QueueId, client_hash: u64) -> Publisher {
@@ -142,7 +143,9 @@ impl Shard {
         slot.queue.set_delivery_count(id..=id, publisher.1);
         let death = (DeathReason::Expired, now);
         slot.queue.mark_dead(id..=id, death, epoch, |id| {
-            self.mqtt.forwarding.insert((publisher, id));
+            self.mqtt
+                .forwarding
+                .insert((publisher, id), Some(client_hash));
             if let Some(delivery) = &mut slot.delivery {
                 delivery.forget(id, store, &mut self.leader.sessions);
             }
@@ -238,7 +241,7 @@ impl Shard {
         }
         self.saving.before(queue, 0..=u64::MAX, context);
         self.mqtt.forget(queue, &(0..=u64::MAX));
-        self.mqtt.forwarding.retain(|((of, _), _)| *of != store);
+        self.mqtt.forwarding.retain(|((of, _), _), _| *of != store);
         self.leader.mqtt.recheck_waiting();
         if let StoreOptions::Sessions { .. } = options {
             // Records and unpublished wills must not count as discarded messages.

@@ -15,6 +15,10 @@ pub const OUTGOING_MAX: usize = 1024;
 pub const RETAINED_MAX: usize = 60;
 /// The maximum number of filters in [`UnsentRetained`].
 pub const UNSENT_FILTERS_MAX: usize = 4096;
+/// The cluster version from which leaders answer [`MqttRequest::Lifetimes`].
+pub const LIFETIMES_SINCE: u32 = 6;
+/// The difference between the clocks of healthy nodes (rule 12).
+pub const SKEW_MILLIS: u64 = 500;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MqttInput {
@@ -52,6 +56,9 @@ pub enum MqttRequest {
         topic: Bytes,
         size: u64,
     },
+    /// Asks the queue of a subscription, instead of a store, when its messages from this id on
+    /// expire. Answered by [`MqttReply::Lifetimes`]. It needs [`LIFETIMES_SINCE`].
+    Lifetimes(MessageId),
     /// Reads the next retained messages whose topics follow `after`.
     ReadRetained {
         filter: Bytes,
@@ -90,6 +97,7 @@ impl MqttRequest {
             self,
             Self::Describe
                 | Self::NextId
+                | Self::Lifetimes(_)
                 | Self::CheckQuota { .. }
                 | Self::Flush { .. }
                 | Self::ReadRetained { .. }
@@ -164,6 +172,9 @@ pub enum MqttReply {
     NextId(u64),
     /// Whether the retained message is within the quota.
     Fits(bool),
+    /// The remaining milliseconds of consecutive ids, of which there is at least one. They are 0
+    /// for a message that has expired or has left the queue.
+    Lifetimes(Vec<u32>),
     /// A page of retained messages, which may be empty. `next` is the `after` of the next page.
     Retained {
         messages: Vec<Bytes>,

@@ -18,7 +18,7 @@ use super::command::{self, MqttCommand};
 use super::leader::reply_to;
 use super::{
     Address, ConnectRequest, Connected, EndReason, Logged, MqttInput, MqttReply, MqttRequest,
-    Owner, PacketStep, RestoredWill, SessionRecord, publisher_of,
+    Owner, PacketStep, RestoredWill, SessionRecord,
 };
 use crate::definitions::mqtt::client_hash;
 use crate::ids::{MessageId, QueueId};
@@ -268,7 +268,7 @@ impl Shard {
         let mut outgoing = Vec::from_iter(&session.outgoing);
         outgoing.sort_by_key(|(_, message)| **message);
         let queued = |id| queue?.messages.get(id).map(|_| MessageId(id));
-        let publisher = publisher_of(address.0, client_hash(&entry.key));
+        let publisher = (address.0, client_hash(&entry.key));
         Some(MqttReply::Connected(Connected {
             is_present: session.is_resumed,
             queue: session.queue,

@@ -27,6 +27,7 @@ const CHECK_QUOTA: u8 = 10;
 const CANCEL_WILL: u8 = 11;
 const INSPECT: u8 = 12;
 const EVICT: u8 = 13;
+const GET_LIFETIMES: u8 = 14;
 
 const RELEASED: u8 = 1;
 const SENDING: u8 = 2;
@@ -48,6 +49,7 @@ const NEXT_ID: u8 = 8;
 const FITS: u8 = 9;
 const LISTING: u8 = 10;
 const EVICTED: u8 = 11;
+const LIFETIMES: u8 = 12;
 
 pub(in crate::shard) fn put_input(input: &MqttInput, out: &mut impl BufMut) {
     out.put_u64_le(input.store.0);
@@ -58,6 +60,10 @@ pub(in crate::shard) fn put_input(input: &MqttInput, out: &mut impl BufMut) {
         MqttRequest::Watch => out.put_u8(WATCH),
         MqttRequest::Describe => out.put_u8(DESCRIBE),
         MqttRequest::NextId => out.put_u8(GET_NEXT_ID),
+        MqttRequest::Lifetimes(first) => {
+            out.put_u8(GET_LIFETIMES);
+            out.put_u64_le(first.0);
+        }
         MqttRequest::CheckQuota { topic, size } => {
             out.put_u8(CHECK_QUOTA);
             put_bytes(topic, out);
@@ -180,6 +186,7 @@ pub(in crate::shard) fn read_input(
             WATCH => MqttRequest::Watch,
             DESCRIBE => MqttRequest::Describe,
             GET_NEXT_ID => MqttRequest::NextId,
+            GET_LIFETIMES => MqttRequest::Lifetimes(MessageId(reader.u64()?)),
             CHECK_QUOTA => MqttRequest::CheckQuota {
                 topic: keep(bytes(reader)?),
                 size: reader.u64()?,
@@ -254,6 +261,11 @@ pub(in crate::shard) fn put_reply(reply: &MqttReply, buffer: &mut SendBuffer) {
         }
         MqttReply::Done => out.put_u8(DONE),
         MqttReply::Fits(fits) => out.put_slice(&[FITS, u8::from(*fits)]),
+        MqttReply::Lifetimes(millis) => {
+            out.put_u8(LIFETIMES);
+            put_count(millis.len(), out);
+            millis.iter().for_each(|it| out.put_u32_le(*it));
+        }
         MqttReply::NextId(id) => {
             out.put_u8(NEXT_ID);
             out.put_u64_le(*id);
@@ -297,6 +309,7 @@ pub(in crate::shard) fn read_reply(reader: &mut Reader<'_>) -> Result<MqttReply,
         }),
         DONE => MqttReply::Done,
         FITS => MqttReply::Fits(flag(reader)?),
+        LIFETIMES => MqttReply::Lifetimes(list(reader, Reader::u32)?),
         NEXT_ID => MqttReply::NextId(reader.u64()?),
         TAKEN_OVER => MqttReply::Ended(EndReason::TakenOver),
         LOST => MqttReply::Ended(EndReason::Lost),

@@ -9,10 +9,10 @@ use crate::definitions::{DeadLetterTarget, Overflow, QueueOptions};
 use crate::ids::{Holder, MessageId, SessionId, Token};
 use crate::message::MessageParts;
 use crate::shard::backup::{
-    IdRange, LEASE_MILLIS, MessageState, Query, QueueContents, READ_BYTES, RESTORE_CHECKS_SINCE,
-    Response, Restore, SavedMessage, Step, encode_restore, encode_step,
+    IdRange, LEASE_MILLIS, LOSSLESS_RESTORES_SINCE, MessageState, Query, QueueContents, READ_BYTES,
+    RESTORE_CHECKS_SINCE, Response, Restore, SavedMessage, Step, encode_restore, encode_step,
 };
-use crate::shard::command::encode_upgrade;
+use crate::shard::command::{encode_enqueue, encode_migrated, encode_upgrade};
 use crate::shard::effect::{DeathReason, Effect, Reply};
 use crate::shard::input::Input;
 use crate::shard::rig::Rig;
@@ -417,4 +417,81 @@ fn queue_still_counts_as_restored_if_a_restored_message_survives_its_purge() {
     assert_eq!(contents(&mut rig), (1, 0, true));
     let latest = run_query(&mut rig, Query::Restored(vec![(queue_of(0), 1)]));
     assert_eq!(latest, Some(Response::Restored(vec![Some(0)])));
+}
+
+/// Replaces the shard with one that has only a checkpoint.
+fn restart(rig: &mut Rig) {
+    rig.begin_checkpoint();
+    let chunks = rig.step_checkpoint(1 << 30).expect("fits");
+    let before = rig.dump();
+    rig.restart(&chunks, rig.applied);
+    assert_eq!(rig.dump(), before);
+    rig.commit();
+}
+
+#[test]
+fn restored_messages_may_exceed_a_drop_head_limit_until_they_have_left() {
+    for (max_length, max_length_bytes) in [(Some(2), None), (None, Some(2))] {
+        let options = QueueOptions {
+            max_length,
+            max_length_bytes,
+            ..QueueOptions::default()
+        };
+        let mut rig = rig_with(&options, "");
+        upgrade(&mut rig, LOSSLESS_RESTORES_SINCE);
+        (0..5).for_each(|position| restore(&mut rig, position, MessageState::default()));
+        restart(&mut rig);
+        assert_eq!(contents(&mut rig).0, 5);
+        publish(&mut rig, "abcd");
+        assert_eq!(contents(&mut rig).0, 5);
+        publish(&mut rig, "e");
+        publish(&mut rig, "f");
+        assert_eq!(contents(&mut rig).0, 2);
+    }
+}
+
+#[test]
+fn no_queue_expires_during_a_restore_and_a_restored_one_then_gets_its_whole_period() {
+    for (expires, is_restored, kept) in [
+        (1000, true, LEASE_MILLIS),
+        (3 * LEASE_MILLIS, true, 3 * LEASE_MILLIS),
+        (3 * LEASE_MILLIS, false, LEASE_MILLIS),
+    ] {
+        let options = QueueOptions {
+            expires: Some(expires),
+            ..QueueOptions::default()
+        };
+        let mut rig = rig_with(&options, "");
+        if is_restored {
+            restore(&mut rig, 0, MessageState::default());
+        }
+        let expires_within = |rig: &mut Rig, millis: u64| {
+            (0..millis / 500).any(|_| {
+                rig.pass(500);
+                rig.commit();
+                rig.effects
+                    .iter()
+                    .any(|it| matches!(it, Effect::Closed { .. }))
+            })
+        };
+        for _ in 0..20 {
+            run_query(&mut rig, Query::KeepQueues);
+            assert!(!expires_within(&mut rig, LEASE_MILLIS / 2));
+        }
+        assert!(!expires_within(&mut rig, kept - LEASE_MILLIS / 2 - 500));
+        assert!(expires_within(&mut rig, 500));
+    }
+}
+
+#[test]
+fn count_of_migrated_messages_survives_a_purge_and_a_checkpoint() {
+    let mut rig = rig_with(&QueueOptions::default(), "ab");
+    let write = |out: &mut _| encode_enqueue(out, &[queue_of(0)], None, &MessageParts::default());
+    let mut batch = Batch::default();
+    batch.push(|out| encode_migrated(out, true, write));
+    rig.offer(batch);
+    rig.commit();
+    purge(&mut rig);
+    restart(&mut rig);
+    assert_eq!(rig.shard.backup.migrated(queue_of(0)), 1);
 }

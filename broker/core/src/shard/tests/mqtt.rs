@@ -1,5 +1,6 @@
 //! Tests MQTT's stores through a node's client of the shard.
 
+mod blocked_targets;
 mod retained;
 mod sessions;
 
@@ -11,7 +12,7 @@ use warren_cluster_core::send_buffer::SendBuffer;
 
 use crate::definitions::QueueOptions;
 use crate::definitions::mqtt::{StoreOptions, client_hash};
-use crate::ids::{QueueId, SessionId, Token};
+use crate::ids::{MessageId, QueueId, SessionId, Token};
 use crate::message::MessageParts;
 use crate::message::native::MqttPart;
 use crate::shard::backup::{MessageState, Restore, encode_restore};
@@ -254,4 +255,20 @@ impl Stores {
     fn is_empty(&self) -> bool {
         self.rig.store.held.is_empty() && self.rig.shard.mqtt.checkpoint_bytes() == 0
     }
+}
+
+#[test]
+fn leader_reports_a_message_as_expired_only_beyond_the_skew_of_healthy_clocks() {
+    let mut stores = Stores::new();
+    stores.rig.publish(&[QUEUE], Some(1000), b"expiring");
+    stores.rig.publish(&[QUEUE], None, b"lasting");
+    stores.rig.commit();
+    let mut ask = |queue, first| {
+        stores.request(queue, 1, MqttRequest::Lifetimes(MessageId(first)));
+        stores.reply(1)
+    };
+    let reply = |millis: &[u32]| Some(MqttReply::Lifetimes(millis.to_vec()));
+    assert_eq!(ask(QUEUE, 1), reply(&[1500, u32::MAX]));
+    assert_eq!(ask(QUEUE, u64::MAX), reply(&[0]));
+    assert_eq!(ask(QueueId(99), 1), reply(&[0]));
 }

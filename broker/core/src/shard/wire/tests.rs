@@ -55,15 +55,6 @@ fn recall(kind: DestinationKind, queue: Option<QueueId>, binding: Option<Version
 fn inputs() -> Vec<Input> {
     let (queue, holder, token) = (QUEUE, HOLDER, TOKEN);
     let requester = holder.session;
-    let settle = |verdict| {
-        Input::Settle(Settle {
-            queue,
-            holder,
-            first: MessageId(1),
-            last: MessageId(4),
-            verdict,
-        })
-    };
     vec![
         Input::Close {
             queue,
@@ -98,12 +89,28 @@ fn inputs() -> Vec<Input> {
             requester,
             token,
         },
-        settle(Verdict::Ack),
-        settle(Verdict::Reject),
-        settle(Verdict::Requeue { failed: false }),
-        settle(Verdict::Requeue { failed: true }),
-        settle(Verdict::Unsent),
     ]
+}
+
+fn settlements() -> [Input; 7] {
+    let verdicts = [
+        Verdict::Ack,
+        Verdict::Reject,
+        Verdict::Requeue { failed: false },
+        Verdict::Requeue { failed: true },
+        Verdict::Unsent,
+        Verdict::Withheld,
+        Verdict::TooLarge,
+    ];
+    verdicts.map(|verdict| {
+        Input::Settle(Settle {
+            queue: QUEUE,
+            holder: HOLDER,
+            first: MessageId(1),
+            last: MessageId(4),
+            verdict,
+        })
+    })
 }
 
 fn discard(were_moved: bool) -> Input {
@@ -305,7 +312,7 @@ const IDS: IdRange = IdRange {
     last: 8,
 };
 
-fn backup_queries() -> [Input; 6] {
+fn backup_queries() -> [Input; 7] {
     let (backup, from) = (6, (QUEUE, 3));
     let queries = [
         Query::Status { backup },
@@ -322,6 +329,7 @@ fn backup_queries() -> [Input; 6] {
         },
         Query::Restored(vec![from]),
         Query::Contents(vec![QUEUE]),
+        Query::KeepQueues,
     ];
     queries.map(|query| Input::Backup {
         query: Box::new(query),
@@ -415,6 +423,7 @@ fn drain_and_annotation_round_trip() {
 fn inputs_round_trip_and_truncated_ones_are_refused() {
     for input in inputs()
         .into_iter()
+        .chain(settlements())
         .chain(more_inputs())
         .chain(backup_queries())
     {

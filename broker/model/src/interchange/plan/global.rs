@@ -7,7 +7,7 @@ use bytes::Bytes;
 use warren_cluster_core::rows::{Precondition, RowKey, Transaction, Version, Write};
 use warren_protocol::table::FieldTable;
 
-use super::{Action, Planner, UnitPlan};
+use super::{Action, Planner, UnitPlan, unfinished};
 use crate::auth::identity::ADMINISTRATOR;
 use crate::auth::password;
 use crate::definitions::{
@@ -92,8 +92,12 @@ impl Planner<'_> {
         self.users(leaving, unit);
         self.vhost_rows(unit);
         self.protections(unit);
-        self.permissions(leaving, unit);
+        // A permission without its topic permissions would allow every routing key.
+        let first = unit.entries.len();
         self.topic_permissions(leaving, unit);
+        let topics = unit.entries.len() - first;
+        self.permissions(leaving, unit);
+        unit.entries[first..].rotate_left(topics);
         if self.definitions.vhost.is_none() {
             self.vhost_limits(leaving, unit);
         }
@@ -288,13 +292,11 @@ impl Planner<'_> {
             let version = present.map(|vhost| vhost.version());
             let value = wanted.encode();
             let changes = changes.unwrap_or_default();
-            put(
-                unit,
-                ObjectKind::Vhost,
-                name,
-                &changes,
-                (key, version, value),
-            );
+            let row = (key, version, value);
+            if let Some(mut piece) = change(unit, ObjectKind::Vhost, name, &changes, row) {
+                piece.writes.extend(self.marker_of_new_vhost(name));
+                unit.puts.add(RowStore::Replicated, piece);
+            }
         }
     }
 
@@ -457,6 +459,10 @@ impl Planner<'_> {
         for name in &leaving.vhosts {
             if let Some(vhost) = self.topology.vhost(name) {
                 let row = VhostKey { name }.encode();
+                if self.topology.is_importing(name) {
+                    let deletion = unfinished::deletion(name);
+                    unit.deletes.add(RowStore::Replicated, deletion);
+                }
                 delete(unit, ObjectKind::Vhost, &**name, row, vhost.version());
             }
         }
@@ -516,8 +522,26 @@ pub(super) fn put(
     kind: ObjectKind,
     name: &str,
     changes: &[String],
-    (row, version, value): (RowKey, Option<Version>, Bytes),
+    row: (RowKey, Option<Version>, Bytes),
 ) {
+    let Some(piece) = change(unit, kind, name, changes, row) else {
+        return;
+    };
+    let batcher = match kind {
+        ObjectKind::User | ObjectKind::Permission | ObjectKind::TopicPermission => &mut unit.access,
+        _ => &mut unit.puts,
+    };
+    batcher.add(RowStore::Replicated, piece);
+}
+
+/// Adds the entry for an object. Returns the write if the object is new or changed.
+fn change(
+    unit: &mut UnitPlan,
+    kind: ObjectKind,
+    name: &str,
+    changes: &[String],
+    (row, version, value): (RowKey, Option<Version>, Bytes),
+) -> Option<Transaction> {
     let action = match version {
         None => Action::Create,
         Some(_) if changes.is_empty() => Action::Same,
@@ -525,17 +549,16 @@ pub(super) fn put(
     };
     unit.entry(kind, name, action, changes.join(", "));
     if action == Action::Same {
-        return;
+        return None;
     }
     let precondition = match version {
         None => Precondition::Absent(row.clone()),
         Some(version) => Precondition::Unchanged(row.clone(), version),
     };
-    let piece = Transaction {
+    Some(Transaction {
         preconditions: vec![precondition],
         writes: vec![Write::Put { row, value }],
-    };
-    unit.puts.add(RowStore::Replicated, piece);
+    })
 }
 
 pub(super) fn delete(

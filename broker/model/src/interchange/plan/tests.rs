@@ -7,6 +7,7 @@ mod policies;
 mod pruning;
 mod rules;
 mod sessions;
+mod unfinished;
 
 use warren_cluster_core::ids::NodeId;
 use warren_cluster_core::rows::{Committed, Rows};
@@ -28,6 +29,7 @@ const OPTIONS: PlanOptions<'_> = PlanOptions {
     resets: false,
     strict: false,
     links: Links::Last,
+    is_partial: false,
     home: NodeIncarnation {
         node: NodeId(1),
         incarnation: 1,

@@ -33,11 +33,7 @@ pub(super) struct SavedQueue {
     /// The retention of a stream, which lets a restore count the messages that are too old.
     #[prost(uint64, optional, tag = "7")]
     pub(super) max_age_ms: Option<u64>,
-    /// The `drop-head` limits of a queue, for a dry run in a cluster that does not have the queue.
-    #[prost(uint64, optional, tag = "8")]
-    pub(super) max_length: Option<u64>,
-    #[prost(uint64, optional, tag = "9")]
-    pub(super) max_length_bytes: Option<u64>,
+    /// Backups of earlier versions use the tags 8 and 9.
     #[prost(message, repeated, tag = "10")]
     pub(super) producers: Vec<SavedProducer>,
 }

@@ -13,7 +13,6 @@ mod catalog;
 mod conflicts;
 mod expiring_queues;
 mod import;
-mod length_limit;
 mod mqtt;
 mod pack_writer;
 mod packs;

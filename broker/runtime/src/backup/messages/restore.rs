@@ -17,7 +17,9 @@ use warren_broker_core::definitions::mqtt::{StoreName, is_session_name, session_
 use warren_broker_core::interchange::{Definitions, parse};
 use warren_broker_core::message;
 use warren_broker_core::operations::{Actor, Operation};
-use warren_broker_core::shard::backup::{MessageState, Restore, SavedMessage};
+use warren_broker_core::shard::backup::{
+    LOSSLESS_RESTORES_SINCE, MessageState, Restore, SavedMessage,
+};
 use warren_broker_core::topology::{Queue, Topology};
 use warren_cluster_core::ids::Time;
 
@@ -34,6 +36,7 @@ use crate::backup::jobs::Tracker;
 use crate::backup::parts::is_missing_queue;
 use crate::backup::{Error, Selection};
 use crate::broker::Broker;
+use crate::import::KeptQueues;
 
 const RESTORED: &str = "warren_backup_restored_messages_total";
 
@@ -85,6 +88,8 @@ struct Restorer<'a> {
     /// The ids of the saved queues that are left out because of a conflict.
     skipped: BTreeSet<u64>,
     expiring: ExpiringQueues,
+    /// A restored queue has a `drop-head` length limit.
+    has_limits: bool,
     mqtt: MqttStores,
 }
 
@@ -97,6 +102,8 @@ impl Source {
         describe_counter!(RESTORED, "Messages that were restored from backups.");
         let broker = &*self.backups.broker;
         shards::check_version(broker)?;
+        let is_lossless = broker.topology().cluster_version() >= LOSSLESS_RESTORES_SINCE;
+        let _kept = (!options.dry_run).then(|| KeptQueues::keep(&self.backups.broker));
         let age = self
             .backups
             .now_ms()
@@ -110,6 +117,7 @@ impl Source {
             shift_millis: if options.shift_time { age } else { 0 },
             skipped: BTreeSet::new(),
             expiring: ExpiringQueues::default(),
+            has_limits: false,
             mqtt: MqttStores::new(self.is_own_backup()),
         };
         let steps = restorer.plan().await?;
@@ -128,17 +136,7 @@ impl Source {
             let catalog = self.catalog(file, tracker).await?;
             restorer.restore_catalog(&catalog, kind).await?;
         }
-        for note in restorer
-            .expiring
-            .note()
-            .into_iter()
-            .chain(restorer.mqtt.note())
-        {
-            tracker.note(&note);
-        }
-        if let Some(fault) = restorer.mqtt.fault() {
-            tracker.fault(&fault);
-        }
+        restorer.report(is_lossless);
         Ok(())
     }
 
@@ -186,6 +184,21 @@ impl Source {
 }
 
 impl<'a> Restorer<'a> {
+    fn report(&self, is_lossless: bool) {
+        let limits = (self.has_limits && !is_lossless).then(|| {
+            "until all nodes are upgraded, a `drop-head` length limit drops or dead-letters the \
+             restored messages that exceed it"
+                .to_owned()
+        });
+        let notes = [self.expiring.note(), self.mqtt.note(), limits];
+        notes.iter().flatten().for_each(|it| self.tracker.note(it));
+        let topology = self.broker.topology();
+        let expired = self.expiring.fault(|id| topology.queue(id).is_some());
+        for fault in expired.into_iter().chain(self.mqtt.fault()) {
+            self.tracker.fault(&fault);
+        }
+    }
+
     /// Counts the selected messages and finds the conflicts. This precedes the first write, which
     /// may send dead letters to any queue. Returns the catalog files to restore, in order.
     async fn plan(&mut self) -> Result<BTreeSet<(Kind, &'a str)>, Error> {
@@ -279,7 +292,7 @@ impl<'a> Restorer<'a> {
                 targets.remove(&at);
             }
         }
-        for (at, contents) in targets::contents(self.broker, &targets, |_| true).await? {
+        for (at, contents) in targets::contents(self.broker, &targets).await? {
             let (saved, queue) = (&catalog.queues[at], targets[&at].queue.as_ref());
             // An MQTT store keeps one message per key, and prefers the one that it has.
             let queue = queue.filter(|it| it.mqtt_store().is_none());
@@ -302,23 +315,17 @@ impl<'a> Restorer<'a> {
                 self.give_up(&catalog.queues[at], "the queue was deleted");
             }
         }
-        let limited = targets::contents(self.broker, &targets, |it| it.limited.is_some());
-        for (at, contents) in limited.await? {
-            if let Some(queue) = targets.get_mut(&at).and_then(|it| it.limited.as_mut()) {
-                queue.set_older(contents.messages);
-            }
-        }
         let runs = self.remaining_runs(catalog, &targets);
         let mut windows = self.source.windows(catalog, runs);
         while let Some(window) = self.next_window(&mut windows).await? {
             self.restore_window(catalog, &window, &mut targets).await?;
         }
         self.submitter.drain_to(0).await?;
-        for (at, target) in &targets {
-            let saved = &catalog.queues[*at];
-            self.report_discards(saved, target);
-            if let Some(millis) = target.expires_ms.filter(|_| target.is_written) {
-                self.expiring.add(millis, saved.title());
+        for (at, target) in targets.iter().filter(|it| it.1.is_written) {
+            self.has_limits |= target.drops_head;
+            if let Some((millis, queue)) = target.expires_ms.zip(target.queue.as_ref()) {
+                let title = catalog.queues[*at].title();
+                self.expiring.add(queue.id(), millis, title);
             }
         }
         if !self.options.dry_run {
@@ -382,18 +389,6 @@ impl<'a> Restorer<'a> {
             ));
         }
         Ok(())
-    }
-
-    fn report_discards(&self, saved: &SavedQueue, target: &Target) {
-        if let Some(queue) = target.limited.as_ref().filter(|it| it.discarded > 0) {
-            self.tracker.note(&format!(
-                "the length limit of {} drops or dead-letters its {} oldest messages, unless \
-                 consumers take them in time; to keep them, raise the limit and restore into the \
-                 purged queue with --messages-only",
-                saved.title(),
-                queue.discarded
-            ));
-        }
     }
 
     fn give_up(&self, saved: &SavedQueue, cause: &str) {
@@ -481,7 +476,7 @@ impl<'a> Restorer<'a> {
         (run, of): (&SavedRun, &SavedQueue),
         target: &mut Target,
     ) -> Result<(), Error> {
-        let (now, mut expired, mut discarded) = (self.source.backups.now_ms(), 0, 0);
+        let (now, mut expired) = (self.source.backups.now_ms(), 0);
         target.is_written = true;
         let queue = target.queue.clone().filter(|_| !self.options.dry_run);
         let topology = self.broker.topology();
@@ -506,9 +501,6 @@ impl<'a> Restorer<'a> {
                 .map(|(from, more)| from.0.saturating_add(more));
             if end.is_some_and(|it| it <= now) {
                 expired += 1;
-            } else if let Some(queue) = target.limited.as_mut().filter(|_| death.is_none()) {
-                let head = message::head_len(&saved.message);
-                discarded += queue.push((saved.message.len() as u32).saturating_sub(head));
             }
             if let Some(queue) = &queue {
                 let store = stores.and_then(|it| mqtt::store_for(it, &saved.message));
@@ -536,7 +528,6 @@ impl<'a> Restorer<'a> {
         self.tracker.count(|it| {
             it.done += count;
             it.expired += expired;
-            it.discarded += discarded;
         });
         Ok(())
     }

@@ -12,14 +12,14 @@ use warren_broker_core::topology::Topology;
 use warren_cluster_core::ids::ShardId;
 
 use super::block::Builder;
-use super::catalog::{self, Catalog, SavedQueue, SavedRun, Unsaved};
-use super::length_limit::Limit;
+use super::catalog::{self, BlockPlace, Catalog, SavedQueue, SavedRun, Unsaved};
 use super::pack_writer::PackWriter;
 use super::packs::{PACK_LIST, PackList};
 use super::shards::{Snapshot, unexpected};
+use super::source::Source;
 use super::streams;
 use crate::backup::jobs::Tracker;
-use crate::backup::manifest::{Manifest, Messages};
+use crate::backup::manifest::Messages;
 use crate::backup::write::Draft;
 use crate::backup::{Backups, Error};
 
@@ -36,8 +36,7 @@ pub(in crate::backup) struct Saving<'a> {
 
 /// The earlier backup whose blocks are reused.
 struct Base {
-    name: String,
-    manifest: Manifest,
+    source: Source,
     packs: PackList,
 }
 
@@ -100,8 +99,7 @@ impl Backups {
         };
         Ok(Some(Base {
             packs: self.reusable_packs((&info.name, &manifest)).await?,
-            name: info.name,
-            manifest,
+            source: Source::new(self.clone(), info.name, manifest)?,
         }))
     }
 }
@@ -135,12 +133,7 @@ impl Saver<'_> {
     }
 
     async fn save_shard(&mut self, shard: ShardId) -> Result<(), Error> {
-        let (mut catalog, base) = (self.index(shard).await?, self.base_catalog(shard).await?);
-        let packs = self.base.as_ref().map(|it| &it.packs);
-        let unsaved = catalog.reuse(&base, |block| {
-            packs.is_some_and(|it| it.contains_key(&block.pack))
-        });
-        drop(base);
+        let (mut catalog, unsaved) = self.reuse(shard).await?;
         let reused = catalog.messages();
         self.tracker
             .count(|it| (it.done, it.skipped) = (it.done + reused, it.skipped + reused));
@@ -164,6 +157,28 @@ impl Saver<'_> {
             .count(|it| (it.queues, it.bytes) = (queues, it.bytes + bytes));
         let key = self.draft.key.clone();
         self.backups.put_file(self.draft, (&name, file), key).await
+    }
+
+    /// A catalog with the shard's messages that the base has in intact blocks, and the others.
+    async fn reuse(&self, shard: ShardId) -> Result<(Catalog, Vec<Unsaved>), Error> {
+        let mut catalog = self.index(shard).await?;
+        let old = self.base_catalog(shard).await?;
+        let Some(base) = &self.base else {
+            let unsaved = catalog.reuse(&old, |_| false);
+            return Ok((catalog, unsaved));
+        };
+        let is_listed = |block: &BlockPlace| base.packs.contains_key(&block.pack);
+        let mut unsaved = catalog.reuse(&old, is_listed);
+        let corrupt = base.source.corrupt_packs(&catalog.blocks).await?;
+        if let Some(fault) = corrupt.values().next() {
+            self.tracker.note(&format!(
+                "{fault}; this backup has stored its messages again, but {} lacks some of them",
+                base.source.name
+            ));
+            catalog = self.index(shard).await?;
+            unsaved = catalog.reuse(&old, |it| is_listed(it) && !corrupt.contains_key(&it.pack));
+        }
+        Ok((catalog, unsaved))
     }
 
     /// Adds the stored offsets and publishing ids of the shard's streams, and reports streams that
@@ -222,14 +237,14 @@ impl Saver<'_> {
             self.snapshot.history(shard).await?,
             catalog::file_name(shard.0),
         );
-        let base = self.base.as_ref().filter(|base| {
+        let base = self.base.as_ref().map(|it| &it.source).filter(|base| {
             let is_ancestor = base
                 .manifest
                 .messages
                 .is_some_and(|it| history.contains(&it.snapshot));
             is_ancestor && base.manifest.sum_of(&file).is_ok()
         });
-        let Some(Base { name, manifest, .. }) = base else {
+        let Some(Source { name, manifest, .. }) = base else {
             return Ok(Catalog::default());
         };
         Ok(self
@@ -323,15 +338,12 @@ fn saved_queue(id: QueueId, topology: &Topology) -> Option<SavedQueue> {
         .queue(id)
         .filter(|it| it.is_kept() || it.is_own())?;
     let options = topology.options(queue);
-    let limit = Limit::of(&options);
     Some(SavedQueue {
         id: id.0,
         vhost: queue.vhost.to_string(),
         name: queue.name.to_text(),
         is_stream: queue.row.kind == QueueKind::Stream,
         max_age_ms: options.stream.and_then(|it| it.max_age),
-        max_length: limit.messages,
-        max_length_bytes: limit.bytes,
         ..SavedQueue::default()
     })
 }

@@ -1,4 +1,4 @@
-//! Reads the messages of a stored backup, for a verification or a restore.
+//! Reads the messages of a stored backup, for a verification, a restore or a later backup.
 //!
 //! Runs are read in *windows*, whose blocks fit into a fixed amount of memory. The next window is
 //! downloaded while the current one is processed.
@@ -59,6 +59,10 @@ impl Source {
         if manifest.messages.is_none() {
             return Err(Error::Invalid(format!("{name} contains no messages")));
         }
+        Self::new(backups, name, manifest)
+    }
+
+    pub(super) fn new(backups: Backups, name: String, manifest: Manifest) -> Result<Self, Error> {
         Ok(Self {
             key: backups.key_of(&name, &manifest)?,
             backups,
@@ -152,6 +156,23 @@ impl Source {
         }
         self.report_manifest(listed, tracker);
         Ok(())
+    }
+
+    /// Reads these blocks. Returns the packs of the unusable ones, each with a fault.
+    pub(super) async fn corrupt_packs(
+        &self,
+        blocks: &[BlockPlace],
+    ) -> Result<BTreeMap<String, String>, Error> {
+        let check = |at: usize| async move {
+            let place = &blocks[at];
+            let fault = self.clone().block(place.clone()).await?.err();
+            Ok(fault.map(|it| (place.pack.clone(), it)))
+        };
+        let checked = stream::iter(0..blocks.len())
+            .map(check)
+            .buffered(DOWNLOADS_MAX);
+        let faults = checked.try_filter_map(|it| std::future::ready(Ok::<_, Error>(it)));
+        faults.try_collect().await
     }
 
     async fn block(self, place: BlockPlace) -> Checked<Vec<SavedMessage>> {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
 use warren_broker_core::definitions::mqtt::{StoreLayout, StoreName};
-use warren_broker_core::definitions::{HOLDING_QUEUE, QueueKind};
+use warren_broker_core::definitions::{HOLDING_QUEUE, Overflow, QueueKind};
 use warren_broker_core::ids::QueueId;
 use warren_broker_core::shard::backup::{Query, QueueContents, RESTORE_CHECKS_SINCE, Response};
 use warren_broker_core::shard::effect::Reply;
@@ -14,7 +14,6 @@ use warren_broker_core::topology::{Queue, Topology};
 use warren_cluster_core::ids::ShardId;
 
 use super::catalog::SavedQueue;
-use super::length_limit::{Limit, LimitedQueue};
 use super::shards::{self, unexpected};
 use crate::backup::Error;
 use crate::broker::Broker;
@@ -36,7 +35,8 @@ pub(super) struct Target {
     pub(super) is_written: bool,
     /// A corrupt block has ended its restore.
     pub(super) is_stopped: bool,
-    pub(super) limited: Option<LimitedQueue>,
+    /// The queue has a `drop-head` length limit.
+    pub(super) drops_head: bool,
     /// The queue's `x-expires`.
     pub(super) expires_ms: Option<u64>,
     /// The further stores over which the sessions of a saved MQTT store are divided.
@@ -66,21 +66,16 @@ impl Target {
             }
             StoreName::Retained => None,
         });
-        let limit = match queue.map(|it| (it, it.row.kind == QueueKind::Stream)) {
-            Some((queue, is_stream)) if is_stream == saved.is_stream => {
-                Limit::of(&topology.options(queue))
-            }
-            Some((_, false)) => {
+        match queue.map(|it| it.row.kind == QueueKind::Stream) {
+            Some(is_stream) if is_stream == saved.is_stream => {}
+            Some(false) => {
                 return Err(format!("'{name}' is not a stream; restore into a stream"));
             }
-            Some((_, true)) => {
+            Some(true) => {
                 let advice = "restore into a classic or quorum queue";
                 return Err(format!("'{name}' is a stream; {advice}"));
             }
-            None if may_be_missing => Limit {
-                messages: saved.max_length,
-                bytes: saved.max_length_bytes,
-            },
+            None if may_be_missing => {}
             None => {
                 let advice = match name.as_bytes() {
                     HOLDING_QUEUE => "set a policy with `hold-until-header` in the vhost",
@@ -88,16 +83,19 @@ impl Target {
                 };
                 return Err(format!("there is no durable queue '{name}'; {advice}"));
             }
-        };
+        }
+        let options = queue.map(|it| topology.options(it));
         Ok(Self {
             queue: queue.cloned(),
             source: source_of(&format!("{backup}/{}", saved.id)),
             latest: 0,
             is_written: false,
             is_stopped: false,
-            limited: LimitedQueue::new(limit),
-            expires_ms: queue
-                .map(|it| topology.options(it))
+            drops_head: options.as_ref().is_some_and(|it| {
+                let has_limit = it.max_length.or(it.max_length_bytes).is_some();
+                has_limit && it.overflow == Overflow::DropHead && it.stream.is_none()
+            }),
+            expires_ms: options
                 .filter(|it| !it.expires_with_session)
                 .and_then(|it| it.expires),
             siblings: Targets::new(),
@@ -112,7 +110,7 @@ impl Target {
             latest: 0,
             is_written: false,
             is_stopped: false,
-            limited: None,
+            drops_head: false,
             expires_ms: None,
             siblings: Targets::new(),
         }
@@ -142,10 +140,10 @@ fn source_of(name: &str) -> u64 {
 }
 
 /// Groups the existing targets into the parts that one query covers.
-fn batches(targets: &Targets, is_wanted: fn(&Target) -> bool) -> Vec<(ShardId, Vec<Asked<'_>>)> {
+fn batches(targets: &Targets) -> Vec<(ShardId, Vec<Asked<'_>>)> {
     let mut by_shard = BTreeMap::<ShardId, Vec<_>>::new();
     for (at, target) in targets {
-        if let Some(queue) = target.queue.as_ref().filter(|_| is_wanted(target)) {
+        if let Some(queue) = &target.queue {
             let asked = by_shard.entry(queue.row.shard).or_default();
             asked.push((*at, queue, target.source));
         }
@@ -163,7 +161,7 @@ pub(super) async fn latest_ids(
     targets: &Targets,
 ) -> Result<Vec<(usize, Option<u64>)>, Error> {
     let mut all = Vec::new();
-    for (shard, some) in batches(targets, |_| true) {
+    for (shard, some) in batches(targets) {
         let query = Query::Restored(some.iter().map(|it| (it.1.id(), it.2)).collect());
         let Response::Restored(ids) = shards::query_shard(broker, shard, query).await? else {
             return Err(unexpected(shard));
@@ -188,15 +186,14 @@ pub(super) async fn await_queues(
     }
 }
 
-/// What the existing targets hold for which `is_wanted` is true.
+/// What the existing targets hold.
 pub(super) async fn contents(
     broker: &Broker,
     targets: &Targets,
-    is_wanted: fn(&Target) -> bool,
 ) -> Result<Vec<(usize, QueueContents)>, Error> {
     let mut all = Vec::new();
     let is_upgraded = broker.topology().cluster_version() >= RESTORE_CHECKS_SINCE;
-    for (shard, some) in batches(targets, is_wanted) {
+    for (shard, some) in batches(targets) {
         let found = if is_upgraded {
             let query = Query::Contents(some.iter().map(|it| it.1.id()).collect());
             match shards::query_shard(broker, shard, query).await? {

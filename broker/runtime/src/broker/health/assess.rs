@@ -7,6 +7,7 @@ use warren_cluster_core::ids::{NodeId, ReplicaId, ShardId};
 use warren_cluster_core::members::Directory;
 use warren_cluster_core::placement::Options;
 use warren_cluster_core::placement::driver::Reports;
+use warren_cluster_core::rows::Version;
 
 use super::finding::{Finding, Health, Object};
 use super::kinds::Kind;
@@ -15,7 +16,8 @@ use super::report::NodeReport;
 use super::restarts::Shutdowns;
 use super::shards::Cluster;
 use super::{
-    certificates, limits, members, network, refusals, resources, shards, suspensions, workload,
+    certificates, imports, limits, members, network, refusals, resources, shards, suspensions,
+    workload,
 };
 
 /// How long a [`Suspicion`] must last to become a fault. An election takes under two seconds.
@@ -48,6 +50,8 @@ pub(super) enum Suspicion {
     Unreported(NodeId),
     /// No node accepts clients, as in every start of a cluster.
     NotServing,
+    /// The vhost whose row has this version has an unfinished import.
+    Import(Version),
 }
 
 /// The start times that one assessment passes on to the next.
@@ -132,6 +136,7 @@ pub(super) fn assess(facts: Facts<'_>, before: &Memory) -> (Health, Memory) {
     certificates::assess(&mut assessor);
     limits::assess(&mut assessor, &mutes);
     refusals::assess(&mut assessor);
+    imports::assess(&mut assessor);
     suspensions::assess(&mut assessor);
     workload::assess(&mut assessor, &cluster, &mutes);
     let (mut health, mut memory) = (assessor.health, assessor.memory);

@@ -192,6 +192,9 @@ kinds! {
         "Correct the settings of these clients. The node's log has more examples.";
     PublishesRefused "publishes-refused" Messaging Attention Clients "Publishes are refused"
         "Correct the application, its permissions or the exchange that it publishes to.";
+    ImportUnfinished "import-unfinished" Messaging Attention Clients "Import is unfinished"
+        "If no import or restore is running, repeat it. Any other import of this vhost also ends \
+        the wait, and its publishes then meet the existing bindings.";
     SubscriptionsSuspended "subscriptions-suspended" Messaging Attention Clients
         "Subscriptions are suspended"
         "Restore the users' read permissions. If the restriction is intended, delete the \

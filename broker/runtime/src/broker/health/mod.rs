@@ -15,6 +15,7 @@ mod assess;
 mod certificates;
 mod dead_letters;
 mod finding;
+mod imports;
 mod kinds;
 mod limits;
 mod members;

@@ -26,7 +26,7 @@ const PAGE_BYTES_MAX: usize = 768;
 /// A smaller page joins the previous one.
 const PAGE_BYTES_MIN: usize = PAGE_BYTES_MAX / 4;
 
-const FIGURES: usize = 22;
+const FIGURES: usize = 23;
 pub(super) type Figures = [u64; FIGURES];
 
 // The length of a row must fit into its length byte.
@@ -74,6 +74,7 @@ impl TableValue for QueueLevels {
             self.groups.blocked,
             self.groups.largest,
             self.groups.is_exhausted.into(),
+            self.migrated,
         ]
     }
 
@@ -82,6 +83,7 @@ impl TableValue for QueueLevels {
             id,
             shard: ShardId(figures[0] as u32),
             published: figures[1],
+            migrated: figures[22],
             ready: figures[2],
             bytes: figures[3],
             consumers: figures[4] as u32,
@@ -485,6 +487,7 @@ mod tests {
             awaiting_retry: u64::MAX - 4,
             dead: u64::MAX - 5,
             published: u64::MAX - 6,
+            migrated: u64::MAX - 12,
             consumers: u32::MAX - 1,
             has_capacity: true,
             changed_at: u64::MAX - 8,

@@ -200,6 +200,54 @@ pub(crate) fn finish_fails_for_missing_and_unverifiable_messages_until_they_are_
     Ok(())
 }
 
+pub(crate) fn neither_switched_publishers_nor_a_ttl_at_the_source_hide_a_loss(
+    context: &Context,
+    runtime: &Runtime,
+) -> Result<()> {
+    let pair = Pair::new(context, "migrate-hidden")?;
+    let _running = (pair.old.start()?, pair.new.start()?);
+    let [old, new] = pair.sites(runtime)?;
+    set_policy(&old, "purged", &json!({ "message-ttl": 3_600_000 }))?;
+    fill(&old, "purged", 1500)?;
+    fill(&old, "switched", 50)?;
+    old.declare("thinned")?;
+    let mut headers = FieldTable::default();
+    headers.insert("x-deduplication-header".into(), AMQPValue::LongInt(1));
+    for _ in 0..5 {
+        let properties = BasicProperties::default().with_headers(headers.clone());
+        publish_with(&old, "thinned", properties)?;
+    }
+    // Only the destination drops duplicates.
+    let arguments = json!({ "x-message-deduplication": true });
+    new.put(
+        "queues",
+        "thinned",
+        &json!({ "durable": true, "arguments": arguments }),
+    )?;
+    new.declare("purged")?;
+    new.declare("switched")?;
+    reject_beyond(&new, "purged", 10)?;
+    pair.run("move --timeout 0", 3)?;
+    new.await_link("migrate:purged", "blocked", "")?;
+    done(&pair.old, &["queue", "purge", "purged"])?;
+    new.delete("policies", "test")?;
+    pair.run("move", 0)?;
+    new.publish("", "switched", 50..60)?;
+    new.publish("", "thinned", 0..10)?;
+
+    let report = pair.report("", 3)?;
+    let results = [0, 1, 2].map(|it| report[it]["result"].as_str().unwrap_or_default());
+    ensure!(
+        results == ["unverified", "verified", "different"],
+        "{report}"
+    );
+    ensure!(
+        report[1]["arrived"] == 50 && report[2]["arrived"] == 1,
+        "{report}"
+    );
+    Ok(())
+}
+
 pub(crate) fn migration_keeps_expiring_queues_and_waits_for_held_messages(
     context: &Context,
     runtime: &Runtime,

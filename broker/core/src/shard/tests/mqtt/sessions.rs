@@ -1,7 +1,7 @@
 //! Tests ownership, wills, expiry and QoS 2 state of MQTT sessions.
 
 use super::*;
-use crate::ids::{Holder, MessageId};
+use crate::ids::Holder;
 use crate::shard::input::{Attach, Window};
 use crate::shard::mqtt::{
     ConnectRequest, Connected, EndReason, INCOMING_MAX, LOST_MILLIS, Listing, OUTGOING_MAX,

@@ -19,8 +19,8 @@ fn imported_cluster_file_equals_its_export() {
     assert_eq!(plan.entries.len(), file.len());
     assert_eq!(
         plan.transactions.len(),
-        3,
-        "one a unit: the third vhost is empty"
+        4,
+        "the vhosts, the contents of two of them, and the users"
     );
     assert!(plan.notes.lines().is_empty() && plan.is_whole());
     let exported = world.export(Scope::Cluster);

@@ -539,9 +539,9 @@ fn a_pattern_that_matches_nothing_is_noted() {
     let mut world = World::with(PRESENT);
     let plan = world.import(&read(json), &OPTIONS);
     let notes = [
-        "permission 'guest' in vhost '/': the write pattern matches nothing, because '(' is not a \
-         valid or supported regular expression",
         "topic permission 'guest///e': the read pattern matches nothing, because '[' is not a \
+         valid or supported regular expression",
+        "permission 'guest' in vhost '/': the write pattern matches nothing, because '(' is not a \
          valid or supported regular expression",
     ];
     assert_eq!(plan.notes.lines(), notes);

@@ -6,6 +6,7 @@ use warren_broker_core::endpoint::Peer;
 use warren_broker_core::endpoint::rejections::{Rejected, Rejection};
 use warren_broker_core::ids::SessionId;
 
+use super::super::assess::GRACE_MS;
 use super::super::certificates::Certificate;
 use super::super::limits::Usage;
 use super::*;
@@ -151,4 +152,15 @@ fn remedy_for_a_full_vhost_is_to_remove_messages() {
     let findings = world.after(0).findings;
     assert_eq!(kinds(&findings), "limit-reached=max-stored-bytes");
     assert!(findings[0].remedy.starts_with("Consume or purge"));
+}
+
+#[test]
+fn import_is_reported_if_it_stays_unfinished() {
+    let mut world = World::new();
+    world.declare("a", "q", &QueueRow::durable_classic(ShardId(1)));
+    let marker = ParameterKey::unfinished_import("a").encode();
+    world.put(marker, ParameterRow::new(true).encode());
+    assert_eq!(world.after(0).findings, []);
+    let findings = world.after(GRACE_MS).findings;
+    assert_eq!(kinds(&findings), "import-unfinished=import");
 }
