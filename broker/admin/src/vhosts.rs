@@ -36,6 +36,7 @@ impl Vhosts for Service {
             description,
             tags,
             default_queue_type,
+            ..VhostRow::default()
         };
         let limits = limits_of(limits.unwrap_or_default())?;
         let change = |topology: &Topology| vhosts::add(topology, &name, &row, limits);

@@ -438,8 +438,7 @@ fn of_parameter(
     value: Option<&[u8]>,
 ) -> Result<Vec<Event>, RowError> {
     let mut row = value.map(ParameterRow::decode).transpose()?;
-    let is_marker = key == ParameterKey::unfinished_import(key.vhost);
-    if is_marker || (row.is_none() && was_absent(before, key)) {
+    if key.is_unfinished_import() || (row.is_none() && was_absent(before, key)) {
         return Ok(Vec::new());
     }
     if Component::from_name(key.component).is_some() {

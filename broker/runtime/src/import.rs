@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tonic::Status;
 use warren_broker_core::interchange::plan::{
-    Action, Blocked, Entry, Links, Plan, PlanOptions, Planned, Unit, plan,
+    Action, Blocked, Entry, Links, Part, Plan, PlanOptions, Planned, Unit, plan,
 };
 use warren_broker_core::interchange::{Definitions, FILE_BYTES_MAX, ObjectKind};
 use warren_broker_core::topology::Topology;
@@ -173,13 +173,12 @@ async fn import_and_record(
     Ok(outcome)
 }
 
-/// Only the first part has a `permit`. Later parts continue without a listener. With `is_partial`,
-/// more parts follow.
+/// Only the first part has a `permit`. Later parts continue without a listener.
 async fn plan_and_commit(
     mut permit: Option<BoxFuture<'_, Result<(), Status>>>,
     broker: &Arc<Broker>,
     mut definitions: Arc<Definitions>,
-    (options, is_partial): (ImportOptions, bool),
+    (options, part): (ImportOptions, Part),
     listener: &mut Listener,
 ) -> Result<Outcome, ImportError> {
     let mut sessions = SessionsInUse::default();
@@ -192,7 +191,7 @@ async fn plan_and_commit(
             sessions.mark(broker, &mut definitions).await;
         }
         let file = Arc::clone(&definitions);
-        let plan = planned(broker, topology, file, (options, is_partial)).await?;
+        let plan = planned(broker, topology, file, (options, part)).await?;
         // Later parts are checked in advance. The internal queues that earlier parts have created
         // must not stop the restore halfway.
         if is_first_part {
@@ -230,7 +229,7 @@ async fn planned(
     broker: &Arc<Broker>,
     topology: Arc<Topology>,
     definitions: Arc<Definitions>,
-    (options, is_partial): (ImportOptions, bool),
+    (options, part): (ImportOptions, Part),
 ) -> Result<Plan, ImportError> {
     let broker = Arc::clone(broker);
     let planned = spawn_blocking(move || {
@@ -239,7 +238,7 @@ async fn planned(
             resets: options.prune || options.resets,
             strict: options.strict,
             links: options.links,
-            is_partial,
+            part,
             home: broker.home(),
             random: random(),
             shards: &*broker,

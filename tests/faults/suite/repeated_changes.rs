@@ -24,6 +24,8 @@ pub(crate) fn repeated_change_through_the_apis_waits_for_a_paused_node(
 ) -> Result<()> {
     let trio = Trio::start(context, "repeated")?;
     let api = Api::of(trio.node(0)).login("guest", "guest");
+    // A node refuses a second import while it runs the first one.
+    let second = Api::of(trio.node(1)).login("guest", "guest");
     let [put, delete] = ["PUT", "DELETE"].map(|it| format!("{it} {EXCHANGE}"));
     let [put_user, delete_user] = ["PUT", "DELETE"].map(|it| format!("{it} {USER}"));
     for change in [
@@ -38,7 +40,11 @@ pub(crate) fn repeated_change_through_the_apis_waits_for_a_paused_node(
             404,
         ),
     ] {
-        check(&trio, change, || api.send(change.0, change.1).map(drop))?;
+        check(&trio, change, || {
+            let status = second.send(change.0, change.1)?.status;
+            ensure!(status < 300 || status == 404, "{}: {status}", change.0);
+            Ok(())
+        })?;
     }
     api.must(201, &put_user, NEW_USER)?;
     check(&trio, (&delete_user, "", USER, 404), || {
@@ -54,13 +60,15 @@ fn check(
     (request, body, object, status): Change<'_>,
     repeat: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
-    let [api, paused] = [0, 2].map(|at| Api::of(trio.node(at)).login("guest", "guest"));
+    let [api, second, paused] = [0, 1, 2].map(|at| Api::of(trio.node(at)).login("guest", "guest"));
     let (read, limit) = (format!("GET {object}"), Duration::from_secs(60));
     // This response shows that the node has its lease again.
     system::until("a lease", limit, || Ok(paused.get("/api/vhosts").is_ok()))?;
     trio.signal(2, libc::SIGSTOP)?;
     let asked = api.ask(request, body).and_then(|first| {
-        system::until(request, limit, || Ok(api.send(&read, "")?.status == status))?;
+        for api in [&api, &second] {
+            system::until(request, limit, || Ok(api.send(&read, "")?.status == status))?;
+        }
         repeat()?;
         Ok([first, paused.ask(&read, "")?])
     });

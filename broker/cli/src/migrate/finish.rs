@@ -13,7 +13,7 @@ use serde_json::json;
 use super::ledger::{Ledger, Turns};
 use super::local::Direction;
 use super::progress::Goal;
-use super::proof::{Evidence, Proof, Verdict};
+use super::proof::{Evidence, HeldMessages, Proof, Verdict};
 use super::queues::{self, Key, Queue, Queues, title};
 use super::record::Record;
 use super::settings::Settings;
@@ -182,8 +182,9 @@ impl Migration {
                 destination,
             };
             let held = held.entry(vhost).or_insert_with(|| {
-                let queue = to.get(&held::holding_queue(vhost));
-                queue.and_then(|it| it.messages).unwrap_or(0)
+                let turns = readings.ledger.iter().flat_map(Ledger::records);
+                let records = records.iter().chain(turns).filter(|it| it.0.0 == *vhost);
+                HeldMessages::of(to.get(&held::holding_queue(vhost)), records.map(|it| it.1))
             });
             let may_end = direction == Direction::In || turns.is_some_and(Turns::has_ended);
             let ended = evidence.judge_ended(is_at_origin);

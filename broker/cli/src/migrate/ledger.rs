@@ -68,6 +68,7 @@ impl Turns {
             totals(self.earlier),
             self.latest.map(totals),
             record.destination.and_then(|it| it.migrated),
+            record.destination.map(|it| it.held),
         ])
     }
 
@@ -87,6 +88,7 @@ impl Turns {
                     id,
                     stored,
                     migrated: value[8].as_u64(),
+                    held: value[9].as_u64().unwrap_or(0),
                 }),
             },
             earlier: totals(pair(6)?),
@@ -116,6 +118,10 @@ impl Ledger {
 
     pub(super) fn keys(&self) -> impl Iterator<Item = &Key> {
         self.queues.keys()
+    }
+
+    pub(super) fn records(&self) -> impl Iterator<Item = (&Key, &Record)> {
+        self.queues.iter().map(|(key, it)| (key, &it.1.record))
     }
 
     /// Begins the queue's next turn, and returns its number. `record` has the present figures.
@@ -209,6 +215,7 @@ mod tests {
                 id: 7,
                 stored: 1,
                 migrated: Some(1),
+                held: 3,
             }),
             ..Record::default()
         };

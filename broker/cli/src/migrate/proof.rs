@@ -54,11 +54,38 @@ pub(super) struct Proof {
     pub(super) reason: Option<String>,
 }
 
+/// The messages of a vhost's holding queue that can explain a shortfall. Each explains only one.
+#[derive(Clone, Copy, Default)]
+pub(super) struct HeldMessages {
+    /// The moved messages that it has stored since the migration began.
+    moved: u64,
+    /// Its length, for destinations that do not count their moved messages.
+    waiting: u64,
+}
+
+impl HeldMessages {
+    /// `records` are those of the vhost's queues.
+    pub(super) fn of<'a>(
+        holding: Option<&Queue>,
+        records: impl Iterator<Item = &'a Record>,
+    ) -> Self {
+        let before = records.filter_map(|it| Some(it.destination?.held)).min();
+        let moved = holding.and_then(|it| it.migrated).zip(before);
+        Self {
+            moved: moved.map_or(0, |(now, before)| now.saturating_sub(before)),
+            waiting: holding.and_then(|it| it.messages).unwrap_or(0),
+        }
+    }
+}
+
 impl Evidence<'_> {
-    /// `held` is the length of `amq.held` in the destination's vhost. The messages of this queue
-    /// that wait there are subtracted from it, so that they explain only one shortfall.
-    pub(super) fn judge(&self, held: &mut u64) -> Proof {
+    /// The messages of this queue that went into the holding queue are subtracted from `held`.
+    pub(super) fn judge(&self, held: &mut HeldMessages) -> Proof {
         let shortfall = self.shortfall();
+        let held = match self.arrived_directly() {
+            Some(_) => &mut held.moved,
+            None => &mut held.waiting,
+        };
         let is_held = self.destination.is_some_and(|it| it.1.holds)
             && !self.is_replaced()
             && (1..=*held).contains(&shortfall);
@@ -66,7 +93,7 @@ impl Evidence<'_> {
         if is_held {
             *held -= shortfall;
             note = Some(format!(
-                "{shortfall} moved messages are held until they are due"
+                "{shortfall} moved messages were stored in the holding queue until they are due"
             ));
         }
         let difference = self.arrival_difference().filter(|_| !is_held);
@@ -129,14 +156,13 @@ impl Evidence<'_> {
             || self.totals.is_some_and(|it| it.destination_losses > 0)
     }
 
-    /// The moved messages that the present destination queue has stored. `None` if it does not
-    /// count them, or if some may have come through the holding queue.
+    /// The moved messages that the present destination queue has stored, without those that
+    /// came through the holding queue. `None` if it does not count them.
     fn arrived_directly(&self) -> Option<u64> {
-        let (queue, settings) = self.destination?;
+        let (queue, _) = self.destination?;
         let before = self.complete_record()?.destination?;
         let earlier = before.migrated? * u64::from(queue.id? == before.id);
-        let arrived = queue.migrated?.saturating_sub(earlier);
-        (!settings.holds || Some(arrived) >= self.moved()).then_some(arrived)
+        Some(queue.migrated?.saturating_sub(earlier))
     }
 
     fn arrived(&self) -> Option<u64> {
@@ -252,8 +278,7 @@ impl Evidence<'_> {
             _ if self.arrived().is_none() => "the destination queue's count is unknown",
             _ if self.counts_other_messages() => {
                 "the destination queue cannot tell the moved messages from those of its \
-                 publishers, because it has held some, or because a node ran version 0.5.0 or \
-                 earlier"
+                 publishers, because a node ran version 0.5.0 or earlier"
             }
             _ if self.may_have_dropped() => {
                 "the destination queue has a lower length limit, and may have dropped messages"
@@ -291,7 +316,7 @@ mod tests {
         totals: Option<LinkTotals>,
         origin: Option<(Queue, Settings)>,
         destination: Option<(Queue, Settings)>,
-        held: u64,
+        held: HeldMessages,
     }
 
     impl Case {
@@ -311,6 +336,7 @@ mod tests {
                         id: 1,
                         stored: 7,
                         migrated: Some(2),
+                        held: 5,
                     }),
                     ..Record::default()
                 }),
@@ -320,7 +346,7 @@ mod tests {
                 }),
                 origin: Some(Default::default()),
                 destination: Some((destination, Settings::default())),
-                held: 0,
+                held: HeldMessages::default(),
             }
         }
 
@@ -382,17 +408,11 @@ mod tests {
 
     #[test]
     fn total_count_verifies_a_queue_only_without_other_publishers() {
-        for (migrated, holds) in [(None, false), (Some(50), true)] {
-            let with = |stored| {
-                let verdict = judged(|it| {
-                    let (queue, settings) = it.destination();
-                    (queue.stored, queue.migrated, settings.holds) =
-                        (Some(stored), migrated, holds);
-                });
-                verdict.0
-            };
-            assert_eq!([106, 107, 108].map(with), [Different, Verified, Unverified]);
-        }
+        let with = |stored| {
+            judged(|it| (it.destination().0.stored, it.destination().0.migrated) = (stored, None)).0
+        };
+        let verdicts = [106, 107, 108].map(Some).map(with);
+        assert_eq!(verdicts, [Different, Verified, Unverified]);
     }
 
     #[test]
@@ -482,13 +502,21 @@ mod tests {
 
     #[test]
     fn held_messages_explain_the_shortfall_of_only_one_holding_queue() {
-        let mut case = Case::new();
-        (case.destination().0.stored, case.held) = (Some(77), 40);
-        case.destination().0.migrated = Some(72);
-        assert_eq!(case.judge().0, Different);
-        case.destination().1.holds = true;
-        assert_eq!((case.judge().0, case.held), (Verified, 10));
-        assert_eq!(case.judge().0, Different);
+        for (stored, migrated, holding) in [(500, Some(72), (45, 0)), (77, None, (0, 40))] {
+            let mut case = Case::new();
+            (case.destination().0.stored, case.destination().0.migrated) = (Some(stored), migrated);
+            let holding = Queue {
+                migrated: Some(holding.0),
+                messages: Some(holding.1),
+                ..Queue::default()
+            };
+            case.held = HeldMessages::of(Some(&holding), case.record.iter());
+            assert_eq!(case.judge().0, Different);
+            case.destination().1.holds = true;
+            assert_eq!(case.judge().0, Verified);
+            assert_eq!(case.held.moved + case.held.waiting, 10);
+            assert_eq!(case.judge().0, Different);
+        }
     }
 
     #[test]

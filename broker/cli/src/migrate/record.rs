@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use super::queues::{Key, Queue};
+use super::held;
+use super::queues::{Key, Queue, Queues};
 
 pub(super) const PARAMETER_PREFIX: &str = "internal_migration:";
 
@@ -31,11 +32,15 @@ pub(super) struct Baseline {
     pub(super) id: u64,
     pub(super) stored: u64,
     pub(super) migrated: Option<u64>,
+    /// The moved messages that the vhost's holding queue had stored.
+    pub(super) held: u64,
 }
 
 impl Baseline {
-    pub(super) fn of(queue: &Queue) -> Option<Self> {
+    fn of(key: &Key, queues: &Queues) -> Option<Self> {
+        let (queue, holding) = (queues.get(key)?, queues.get(&held::holding_queue(&key.0)));
         Some(Self {
+            held: holding.and_then(|it| it.migrated).unwrap_or(0),
             id: queue.id?,
             stored: queue.stored?,
             migrated: queue.migrated,
@@ -45,11 +50,11 @@ impl Baseline {
 
 impl Record {
     /// The present figures of a queue, whose counts must come from a passive declare.
-    pub(super) fn of(origin: &Queue, destination: Option<&Queue>) -> Self {
+    pub(super) fn of(key: &Key, origin: &Queue, destinations: &Queues) -> Self {
         Self {
             backlog: origin.ready,
             was_shared: origin.consumers.is_some_and(|it| it > 0),
-            destination: destination.and_then(Baseline::of),
+            destination: Baseline::of(key, destinations),
             is_count_lost: false,
         }
     }
@@ -66,7 +71,8 @@ impl Record {
     /// The record for a shovel that is created although an `earlier` record exists. If nothing has
     /// arrived since that one, no count is missing.
     pub(super) fn replacing(self, earlier: Self) -> Self {
-        let is_unchanged = self.destination.is_some() && self.destination == earlier.destination;
+        let own = |it: Self| it.destination.map(|it| (it.id, it.stored, it.migrated));
+        let is_unchanged = own(self).is_some() && own(self) == own(earlier);
         Self {
             is_count_lost: earlier.is_count_lost || !is_unchanged,
             ..self
@@ -82,6 +88,7 @@ impl Record {
             "destination_id": self.destination.map(|it| it.id),
             "destination_stored": self.destination.map(|it| it.stored),
             "destination_migrated": self.destination.and_then(|it| it.migrated),
+            "destination_held": self.destination.map(|it| it.held),
             "count_lost": self.is_count_lost,
         })
     }
@@ -97,6 +104,7 @@ impl Record {
                 id,
                 stored,
                 migrated: number("destination_migrated"),
+                held: number("destination_held").unwrap_or(0),
             }),
             is_count_lost: value["count_lost"].as_bool()?,
         };
@@ -117,6 +125,7 @@ mod tests {
                 id: 7,
                 stored,
                 migrated: Some(1),
+                held: 3,
             }),
             ..Record::default()
         }

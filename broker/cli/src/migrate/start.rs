@@ -224,7 +224,7 @@ impl Migration {
         earlier.retain(|key, _| !finishing.contains(&key.0));
         let new = permanent.iter().filter(|it| !shovels.contains_key(it.0));
         let records = new.map(|&(key, queue)| {
-            let record = Record::of(queue, to.get(key));
+            let record = Record::of(key, queue, to);
             let record = earlier.get(key).map_or(record, |it| record.replacing(*it));
             (key.clone(), record)
         });

@@ -180,7 +180,7 @@ impl Rotation<'_> {
         }
         let mut shovels = Vec::new();
         for (key, queue) in &chosen {
-            let record = Record::of(queue, self.to.get(key));
+            let record = Record::of(key, queue, &self.to);
             shovels.push(NewShovel {
                 key,
                 queue,

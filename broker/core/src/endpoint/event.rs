@@ -11,7 +11,7 @@ use warren_cluster_core::rows::{Change, Committed, Version};
 use crate::auth::LoginError;
 use crate::auth::external::Decision;
 use crate::auth::identity::Identity;
-use crate::definitions::{UserKey, UserRow, VhostKey, kind};
+use crate::definitions::{UserKey, UserRow, VhostKey, VhostRow, kind};
 use crate::dispatch::reply_address::ReplyAddress;
 use crate::ids::Token;
 use crate::shard::effect::{Delivered, Effect};
@@ -86,22 +86,27 @@ pub struct Deletion {
 
 impl Deletion {
     /// The deletion that a change represents, if any. A checkpoint shows a deleted and recreated
-    /// user only as a new generation, which differs from that in the topology `before`.
+    /// user or vhost only as a new generation, which differs from that in the topology `before`.
     #[must_use]
     pub fn of(change: &Change, before: &Topology) -> Option<Self> {
         let key = &change.row.key;
-        if let Some(value) = &change.value {
-            let user = (change.row.kind == kind::USER).then(|| UserKey::decode(key))?;
-            let known = before.user(user.ok()?.name)?;
-            if UserRow::decode(value).ok()?.generation == known.row.generation {
-                return None;
-            }
-        }
         let (name, is_vhost) = match change.row.kind {
             kind::VHOST => (VhostKey::decode(key).ok()?.name, true),
             kind::USER => (UserKey::decode(key).ok()?.name, false),
             _ => return None,
         };
+        let is_kept = match &change.value {
+            Some(value) if is_vhost => {
+                VhostRow::decode(value).ok()?.generation == before.vhost(name)?.row().generation
+            }
+            Some(value) => {
+                UserRow::decode(value).ok()?.generation == before.user(name)?.row.generation
+            }
+            None => false,
+        };
+        if is_kept {
+            return None;
+        }
         Some(Self {
             name: name.into(),
             is_vhost,

@@ -109,7 +109,7 @@ pub fn add(
     }
     let mut row = UserRow {
         tags: checked_tags(tags)?,
-        generation: topology.new_user_generation(),
+        generation: topology.new_generation(),
         ..UserRow::default()
     };
     secret.put_into(&mut row);
@@ -157,7 +157,7 @@ pub fn set_password(
     let mut transaction = change(topology, name, |row| {
         secret.put_into(row);
         if disconnect {
-            row.generation = topology.new_user_generation();
+            row.generation = topology.new_generation();
         }
     })?;
     if disconnect {

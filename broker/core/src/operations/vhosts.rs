@@ -30,7 +30,9 @@ pub fn add(
         .quotas
         .check_version(topology.cluster_version())
         .map_err(Refusal::Invalid)?;
-    let value = checked(topology, row.clone())?.encode();
+    let mut row = checked(topology, row.clone())?;
+    row.generation = topology.new_generation();
+    let value = row.encode();
     if topology.vhost(name).is_some() {
         return Err(Refusal::Exists(format!("vhost '{name}' already exists")));
     }
@@ -183,8 +185,8 @@ pub fn delete(topology: &Topology, name: &str) -> Vec<Transaction> {
     let switches = [ParameterKey::tracing(name), ParameterKey::protection(name)];
     last.writes
         .extend(switches.map(|key| Write::Delete { row: key.encode() }));
-    if topology.is_importing(name) {
-        let row = ParameterKey::unfinished_import(name).encode();
+    for marker in topology.unfinished_imports(name) {
+        let row = ParameterKey::unfinished_import(name, marker).encode();
         last.writes.push(Write::Delete { row });
     }
     let links = vhost.link_parameters().iter().map(|it| it.row_key(name));

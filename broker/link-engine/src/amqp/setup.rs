@@ -97,7 +97,7 @@ impl Setup {
             self.steps.pop_front();
             match response {
                 Ok(_) if step == Step::LogIn => self.logged_in(connection, facts)?,
-                Ok(_) if step == Step::Lock => {}
+                Ok(_) if step == Step::Lock => cx.notes.push(("lock", String::new())),
                 Err(error) if step == Step::Lock => self.lock_refused(error, cx)?,
                 Ok(Event::Declared(queue)) => self.found(step, queue, (facts, journal), cx)?,
                 Ok(_) => {}
@@ -161,6 +161,9 @@ impl Setup {
                 self.lock_tries += 1;
                 self.lock_at = cx.after(LOCK_RETRY_MILLIS);
                 self.steps.push_front(Step::Lock);
+                let text = "the shovel waits until the source has closed its previous connection, \
+                            which may still hold earlier messages";
+                cx.notes.push(("lock", text.to_owned()));
             }
             Some(Error::LOCKED) => {
                 let text = "the source has not closed the shovel's previous connection, which may \

@@ -150,11 +150,16 @@ impl Link {
         Some((State::Blocked, text))
     }
 
+    /// An empty text withdraws the note about its topic.
     fn handle_notes(&mut self, cx: &mut Context<'_>) {
         for (topic, text) in std::mem::take(&mut cx.notes) {
-            if self.notes.get(topic) != Some(&text) {
-                cx.effects.push(Effect::Warn(text.clone()));
-                self.notes.insert(topic, text);
+            if self.notes.get(topic).map_or("", String::as_str) != text {
+                if text.is_empty() {
+                    self.notes.remove(topic);
+                } else {
+                    cx.effects.push(Effect::Warn(text.clone()));
+                    self.notes.insert(topic, text);
+                }
                 let all = self.facts.job.notes().iter().chain(self.notes.values());
                 self.note = Vec::from_iter(all.map(String::as_str)).join("; ");
             }

@@ -75,9 +75,7 @@ pub use queue_options::{
 };
 pub use quota::{DefaultQuotas, QUOTAS_SINCE, Quota, Quotas};
 pub use tombstone::Tombstone;
-pub use user::{
-    ARGON_SINCE, HashingAlgorithm, USER_GENERATIONS_SINCE, UserKey, UserLimits, UserRow,
-};
+pub use user::{ARGON_SINCE, GENERATIONS_SINCE, HashingAlgorithm, UserKey, UserLimits, UserRow};
 pub use vhost::{VhostKey, VhostLimits, VhostRow};
 pub use web_session::{EXTERNAL_SESSIONS_SINCE, WEB_SESSIONS_SINCE, WebSessionRow};
 

@@ -68,12 +68,17 @@ impl<'a> ParameterKey<'a> {
     /// The key of the marker of an import that has not created all of a vhost's routes yet. Its
     /// value is true if all publishes wait, and false if only those to newer exchanges do.
     #[must_use]
-    pub fn unfinished_import(vhost: &'a str) -> Self {
+    pub fn unfinished_import(vhost: &'a str, name: &'a str) -> Self {
         Self {
             vhost,
             component: "vhost-import",
-            name: "unfinished",
+            name,
         }
+    }
+
+    #[must_use]
+    pub fn is_unfinished_import(self) -> bool {
+        self == Self::unfinished_import(self.vhost, self.name)
     }
 
     /// The key of a global parameter.

@@ -144,6 +144,7 @@ fn examples() -> Vec<(RowKey, bytes::Bytes)> {
         description: "d".to_owned(),
         tags: vec!["t".to_owned()],
         default_queue_type: "quorum".to_owned(),
+        generation: 0,
     };
     let user_row = UserRow {
         password_hash: vec![1, 2, 3, 4, 5],
@@ -260,7 +261,11 @@ fn truncated_or_newer_rows_never_decode_as_the_original() {
             let whole = read(row.kind, &row.key, &value);
             assert_ne!(read(row.kind, &row.key, &value[..cut]), whole);
         }
-        let known = if row.kind == kind::USER { 3 } else { 1 };
+        let known = match row.kind {
+            kind::USER => 3,
+            kind::VHOST => 2,
+            _ => 1,
+        };
         let found = known + 1;
         let newer = [&[found][..], &value[1..]].concat();
         assert_eq!(

@@ -17,8 +17,8 @@ const VERSION: u8 = 1;
 const VERSION_WITH_RATES: u8 = 2;
 const VERSION_WITH_GENERATION: u8 = 3;
 
-/// The first cluster version whose nodes can read [`UserRow::generation`].
-pub const USER_GENERATIONS_SINCE: u32 = 6;
+/// The first cluster version whose nodes can read the generation of a user or a vhost.
+pub const GENERATIONS_SINCE: u32 = 6;
 
 /// The first cluster version that supports [`HashingAlgorithm::Argon2id`].
 pub const ARGON_SINCE: u32 = 2;

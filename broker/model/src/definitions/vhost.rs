@@ -1,6 +1,7 @@
 //! The row format of a vhost.
 //!
 //! Key: name. Value, version 1: description, tags, default queue type (empty: none).
+//! Version 2 adds the generation, and is written only if that is not 0.
 
 use bytes::Bytes;
 use warren_cluster_core::rows::RowKey;
@@ -10,6 +11,7 @@ use super::codec::{Reader, RowError, Writer};
 use super::{Quotas, kind, limits};
 
 const VERSION: u8 = 1;
+const VERSION_WITH_GENERATION: u8 = 2;
 
 /// The key of a vhost's row.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -24,6 +26,9 @@ pub struct VhostRow {
     pub tags: Vec<String>,
     /// The type of queues declared without `x-queue-type`. If empty, the node's default applies.
     pub default_queue_type: String,
+    /// Changes when the vhost is created again. A node that installs a checkpoint sees no deletion
+    /// then, and closes the vhost's connections because of this number.
+    pub generation: u64,
 }
 
 /// A vhost's limits. `None` and [`limits::UNLIMITED`] mean no limit.
@@ -81,21 +86,32 @@ impl<'a> VhostKey<'a> {
 impl VhostRow {
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        Writer::value(VERSION)
+        let version = match self.generation {
+            0 => VERSION,
+            _ => VERSION_WITH_GENERATION,
+        };
+        let writer = Writer::value(version)
             .bytes(self.description.as_bytes())
             .strings(&self.tags)
-            .bytes(self.default_queue_type.as_bytes())
-            .finish()
+            .bytes(self.default_queue_type.as_bytes());
+        match self.generation {
+            0 => writer.finish(),
+            generation => writer.u64(generation).finish(),
+        }
     }
 
     /// # Errors
     /// If the bytes are not a valid row of this kind.
     pub fn decode(value: &[u8]) -> Result<Self, RowError> {
-        let mut reader = Reader::value(value, VERSION)?;
+        let mut reader = Reader::value(value, VERSION_WITH_GENERATION)?;
         let row = Self {
             description: reader.text("description")?.to_owned(),
             tags: reader.strings("tags")?,
             default_queue_type: reader.text("default queue type")?.to_owned(),
+            generation: match value.starts_with(&[VERSION_WITH_GENERATION]) {
+                true => reader.u64("generation")?,
+                false => 0,
+            },
         };
         reader.finish()?;
         Ok(row)

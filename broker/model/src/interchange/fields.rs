@@ -288,6 +288,7 @@ impl<'a> Item<'a> {
             description,
             tags,
             default_queue_type: default_queue_type.to_owned(),
+            ..VhostRow::default()
         })
     }
 

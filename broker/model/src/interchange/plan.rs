@@ -54,6 +54,14 @@ pub enum Links {
     Only,
 }
 
+/// Which part of a file is planned. Publishes wait for their routes until the last part.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Part {
+    Whole,
+    Earlier,
+    Last,
+}
+
 #[derive(Clone, Copy)]
 pub struct PlanOptions<'a> {
     /// Delete the objects that the file could contain but does not.
@@ -64,8 +72,7 @@ pub struct PlanOptions<'a> {
     /// Apply each unit completely or not at all.
     pub strict: bool,
     pub links: Links,
-    /// Further parts of the file follow, so publishes keep waiting for their routes.
-    pub is_partial: bool,
+    pub part: Part,
     /// The node that owns the imported transient objects.
     pub home: NodeIncarnation,
     /// A new random number for each plan. It selects the queues' shards and the passwords' salts.
@@ -186,7 +193,7 @@ pub fn plan(definitions: &Definitions, topology: &Topology, options: &PlanOption
         let is_created = definitions.vhosts.contains_key(vhost) && !cluster_is_blocked;
         let is_marked =
             marking.is_some() || (is_created && planner.marker_of_new_vhost(vhost).is_some());
-        planner.unmark(vhost, is_marked, &mut access);
+        planner.unmark(vhost, (is_marked, &unit), &mut access);
         plan.transactions.extend(marking.map(|transaction| Planned {
             unit: Unit::Cluster,
             store: RowStore::Replicated,

@@ -265,6 +265,7 @@ fn formats_of_different_rabbitmq_versions_parse_equally() {
         description: "d".into(),
         tags: vec!["a".into(), "b".into()],
         default_queue_type: "quorum".into(),
+        generation: 0,
     };
     for json in [
         r#""metadata":{"description":"d","tags":["b","a"],"default_queue_type":"quorum"}"#,

@@ -282,15 +282,18 @@ impl Topology {
         } else if key == ParameterKey::protection(key.vhost) {
             let is_on = row.is_some();
             self.in_vhost(key.vhost, step, |vhost, _| vhost.is_protected = is_on);
-        } else if key == ParameterKey::unfinished_import(key.vhost) {
-            let from = |row| match row == ParameterRow::new(true) {
-                true => Version(0),
-                false => version,
+        } else if key.is_unfinished_import() {
+            let mut markers = (self.unfinished_imports.remove(key.vhost)).unwrap_or_default();
+            match row {
+                Some(row) if row == ParameterRow::new(true) => {
+                    markers.insert(key.name.into(), Version(0))
+                }
+                Some(_) => markers.insert(key.name.into(), version),
+                None => markers.remove(key.name),
             };
-            match row.map(from) {
-                Some(from) => self.unfinished_imports.insert(key.vhost.into(), from),
-                None => self.unfinished_imports.remove(key.vhost),
-            };
+            if !markers.is_empty() {
+                self.unfinished_imports.insert(key.vhost.into(), markers);
+            }
         } else if let Some(component) = Component::from_name(key.component) {
             self.in_vhost(key.vhost, step, |vhost, _| {
                 vhost.link_parameters.put(component, key.name, row, version);

@@ -25,9 +25,9 @@ use warren_cluster_core::rows::{RowKey, Transaction, Version};
 
 use crate::definitions::mqtt::MqttLimits;
 use crate::definitions::{
-    ARGON_SINCE, ExchangeKey, ExchangeRow, HashingAlgorithm, IncarnationRow, InitialVersion, Mute,
-    NodeIncarnation, OptionalCheck, OwnQueue, ParameterRow, Pattern, PermissionRow, QueueKind,
-    RowStore, Tombstone, TopicPermissionRow, USER_GENERATIONS_SINCE, UserRow, VhostLimits,
+    ARGON_SINCE, ExchangeKey, ExchangeRow, GENERATIONS_SINCE, HashingAlgorithm, IncarnationRow,
+    InitialVersion, Mute, NodeIncarnation, OptionalCheck, OwnQueue, ParameterRow, Pattern,
+    PermissionRow, QueueKind, RowStore, Tombstone, TopicPermissionRow, UserRow, VhostLimits,
     VhostRow, changes,
 };
 use crate::ids::{QueueId, SessionId};
@@ -121,9 +121,9 @@ pub struct Topology {
     security: u64,
     /// Whether any vhost has ever been traced.
     traces: bool,
-    /// The vhosts with an unfinished import. Publishes wait if their exchange has at least this
-    /// version.
-    unfinished_imports: OrdMap<Arc<str>, Version>,
+    /// The markers of unfinished imports, by vhost and name. Publishes wait if their exchange has
+    /// at least the version of a marker.
+    unfinished_imports: OrdMap<Arc<str>, OrdMap<Arc<str>, Version>>,
     vhosts: Map<Arc<str>, Arc<Vhost>>,
     id_ranges: PackedSet<id_ranges::IdRange>,
     users: Map<Arc<str>, Arc<User>>,
@@ -437,6 +437,12 @@ impl Topology {
         self.unfinished_imports.contains_key(vhost)
     }
 
+    /// The names of the markers that unfinished imports have in this vhost.
+    pub fn unfinished_imports(&self, vhost: &str) -> impl Iterator<Item = &Arc<str>> {
+        let markers = self.unfinished_imports.get(vhost);
+        markers.into_iter().flat_map(OrdMap::keys)
+    }
+
     pub fn importing_vhosts(&self) -> impl Iterator<Item = &Arc<Vhost>> {
         self.unfinished_imports
             .keys()
@@ -446,9 +452,10 @@ impl Topology {
     /// Whether a publish to this exchange must wait, because an import may add to its routes.
     #[must_use]
     pub fn awaits_import(&self, vhost: &str, exchange: &[u8]) -> bool {
-        self.unfinished_imports.get(vhost).is_some_and(|from| {
+        self.unfinished_imports.get(vhost).is_some_and(|markers| {
             let exchange = self.vhost(vhost).and_then(|it| it.exchange(exchange));
-            exchange.map_or(Version(0), |it| it.version) >= *from
+            let version = exchange.map_or(Version(0), |it| it.version);
+            markers.values().any(|from| version >= *from)
         })
     }
 
@@ -675,10 +682,10 @@ impl Topology {
         self.indexes.dangling.get(row)?.queue
     }
 
-    /// A [`UserRow::generation`] that differs from those in this and all earlier topologies.
+    /// A user's or vhost's generation that differs from those in this and all earlier topologies.
     #[must_use]
-    pub fn new_user_generation(&self) -> u64 {
-        match self.cluster_version >= USER_GENERATIONS_SINCE {
+    pub fn new_generation(&self) -> u64 {
+        match self.cluster_version >= GENERATIONS_SINCE {
             true => self.replicated.0 + 1,
             false => 0,
         }

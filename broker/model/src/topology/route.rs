@@ -47,8 +47,6 @@ pub struct RouteBuffer {
     random: u64,
     /// All messages come from MQTT clients.
     is_from_mqtt: bool,
-    /// An earlier message has entered the queue of a deduplicating exchange, and may wait there.
-    has_deduplicated: bool,
 }
 
 /// The parts of a message that determine its route.
@@ -63,8 +61,6 @@ struct Routed<'a> {
     extra: [Option<Array<'a>>; EXTRA_KEYS.len()],
     /// The message comes from the first exchange's internal queue, and must not enter it again.
     has_passed: bool,
-    /// The message enters the queues of deduplicating exchanges even without an ID.
-    keeps_order: bool,
     is_from_mqtt: bool,
 }
 
@@ -77,8 +73,6 @@ struct Walk<'a> {
     repeatable: bool,
     /// The message goes only into an exchange's internal queue for now.
     waits: bool,
-    /// The route includes a deduplicating exchange.
-    deduplicates: bool,
     is_history_only: bool,
     histories: Vec<Destination>,
 }
@@ -196,44 +190,9 @@ impl Vhost {
     ) -> Result<(), Exception> {
         out.clear();
         let message = out.message(routing_key, properties)?;
-        self.walk_published(exchange, &message, out);
+        let walk = self.walk(exchange, &message, &mut out.destinations);
+        out.walked(&message, &walk);
         Ok(())
-    }
-
-    /// Routes a message that a client has published.
-    #[inline]
-    fn walk_published<'a>(
-        &'a self,
-        first: &'a Exchange,
-        message: &Routed<'_>,
-        out: &mut RouteBuffer,
-    ) -> Walk<'a> {
-        let mut walk = self.walk(first, message, &mut out.destinations);
-        if walk.deduplicates {
-            self.keep_order(&mut walk, message, out);
-        }
-        out.walked(message, &walk);
-        walk
-    }
-
-    /// Makes a message without an ID follow the publisher's earlier messages through the queues of
-    /// deduplicating exchanges. An unroutable message overtakes nothing, and is still returned.
-    #[cold]
-    fn keep_order<'a>(&'a self, walk: &mut Walk<'a>, message: &Routed<'_>, out: &mut RouteBuffer) {
-        let own = OwnQueue::Deduplicates;
-        let mut exchanges = walk.walked.iter().filter(|it| it.own == Some(own));
-        if !out.has_deduplicated {
-            out.has_deduplicated = exchanges.any(|it| message.enters_internal_queue(own, it));
-        } else if out.destinations.len() > walk.histories.len()
-            && exchanges.any(|it| !message.enters_internal_queue(own, it))
-        {
-            let message = Routed {
-                keeps_order: true,
-                ..*message
-            };
-            out.destinations.clear();
-            *walk = self.walk(walk.walked[0], &message, &mut out.destinations);
-        }
     }
 
     /// Finds the queues of all messages with this routing key and without `CC` and `BCC`. Returns
@@ -318,7 +277,7 @@ impl Vhost {
         let mut walked = Walked::new();
         walked.push(first);
         let mut repeatable = true;
-        let (mut delayed, mut deduplicates, mut histories) = (false, false, Vec::new());
+        let (mut delayed, mut histories) = (false, Vec::new());
         let mut at = 0;
         while let Some(&exchange) = walked.get(at) {
             at += 1;
@@ -327,16 +286,15 @@ impl Vhost {
                 self.queues_by_name(message, destinations);
                 continue;
             }
-            if exchange.own.is_some() {
-                deduplicates |= exchange.own == Some(OwnQueue::Deduplicates);
-                if let Some((own, queue)) = self.first_into(exchange, message, at == 1) {
-                    destinations.push(queue);
-                    if own != OwnQueue::Remembers {
-                        delayed = true;
-                        continue;
-                    }
-                    histories.push(queue);
+            if exchange.own.is_some()
+                && let Some((own, queue)) = self.first_into(exchange, message, at == 1)
+            {
+                destinations.push(queue);
+                if own != OwnQueue::Remembers {
+                    delayed = true;
+                    continue;
                 }
+                histories.push(queue);
             }
             let matched = self.targets(exchange, message, |target| match target {
                 Target::Queue(destination) => destinations.push(destination),
@@ -368,7 +326,6 @@ impl Vhost {
             walked,
             repeatable,
             waits,
-            deduplicates,
             is_history_only,
             histories,
         }
@@ -500,7 +457,6 @@ impl<'a> Routed<'a> {
             draw,
             extra,
             has_passed: false,
-            keeps_order: false,
             is_from_mqtt: false,
         })
     }
@@ -517,7 +473,7 @@ impl<'a> Routed<'a> {
                 let arguments = &exchange.row.arguments;
                 let named = arguments.get("x-deduplication-header");
                 let named = named.and_then(FieldValue::as_long_str);
-                self.keeps_order || header(named.unwrap_or(Deduplication::HEADER)).is_some()
+                header(named.unwrap_or(Deduplication::HEADER)).is_some()
             }
         }
     }

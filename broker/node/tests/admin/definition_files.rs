@@ -234,7 +234,7 @@ async fn import_is_planned_again_after_a_concurrent_change() {
     let node = Node::start(|_| {}).await;
     let file = parse(FIXTURE, None).expect("parses");
     let options = PlanOptions {
-        is_partial: false,
+        part: warren_broker_core::interchange::plan::Part::Whole,
         prune: false,
         resets: false,
         strict: false,

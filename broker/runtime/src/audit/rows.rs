@@ -93,7 +93,7 @@ fn is_object(row: &RowKey) -> bool {
 fn is_of_cluster(row: &RowKey) -> bool {
     ParameterKey::decode(&row.key).is_ok_and(|it| {
         (it.component == InitialVersion::KEY.component && it.vhost.is_empty())
-            || it == ParameterKey::unfinished_import(it.vhost)
+            || it.is_unfinished_import()
     })
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tonic::Status;
-use warren_broker_core::interchange::plan::Links;
+use warren_broker_core::interchange::plan::{Links, Part};
 use warren_broker_core::interchange::{Contents, Definitions, Notes};
 use warren_broker_core::topology::Topology;
 use warren_broker_core::topology::object_limits::NewObjects;
@@ -34,7 +34,14 @@ pub(super) async fn commit_all(
 ) -> Result<Outcome, ImportError> {
     let listener = &mut listener.clone();
     if later.parts.is_empty() {
-        return plan_and_commit(Some(permit), broker, first, (options, false), listener).await;
+        return plan_and_commit(
+            Some(permit),
+            broker,
+            first,
+            (options, Part::Whole),
+            listener,
+        )
+        .await;
     }
     // The first plan checks the limits of vhosts and exchanges.
     let new = NewObjects {
@@ -49,7 +56,7 @@ pub(super) async fn commit_all(
         links: Links::Omit,
         ..options
     };
-    let partial = (omit, true);
+    let partial = (omit, Part::Earlier);
     let file = Arc::clone(&first);
     let mut sum = plan_and_commit(Some(permit), broker, file, partial, listener).await?;
     let mut vhosts = BTreeSet::from_iter(first.vhosts.keys().chain(first.contents.keys()).cloned());
@@ -77,13 +84,14 @@ pub(super) async fn commit_all(
             .collect(),
         ..Definitions::default()
     };
-    plan_and_commit(None, broker, Arc::new(last), (omit, false), listener).await?;
+    plan_and_commit(None, broker, Arc::new(last), (omit, Part::Last), listener).await?;
     if options.links == Links::Last {
         let only = ImportOptions {
             links: Links::Only,
             ..options
         };
-        let mut outcome = plan_and_commit(None, broker, first, (only, false), listener).await?;
+        let mut outcome =
+            plan_and_commit(None, broker, first, (only, Part::Last), listener).await?;
         sum.link_notes = std::mem::take(&mut outcome.link_notes);
         sum.omitted_links = 0;
         let mut notes = add(&mut sum, outcome);

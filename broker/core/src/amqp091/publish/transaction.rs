@@ -131,6 +131,20 @@ struct Uncommitted {
 }
 
 impl Uncommitted {
+    /// The queues of all these publishes.
+    fn queues(mut publishes: &[u8]) -> impl Iterator<Item = QueueId> {
+        let lists = std::iter::from_fn(move || {
+            publishes.try_get_u8().ok()?;
+            let bytes = publishes.get_u32() as usize * DESTINATION_BYTES;
+            let (found, mut rest) = publishes.split_at(bytes);
+            let message = rest.get_u32() as usize;
+            publishes = &rest[message..];
+            Some(found)
+        });
+        let destinations = lists.flat_map(|it| it.chunks(DESTINATION_BYTES));
+        destinations.map(|it| QueueId((&it[size_of::<u32>()..]).get_u64()))
+    }
+
     /// Removes and decodes the first publish in `publishes`.
     fn take(publishes: &mut BytesMut) -> Self {
         let flags = publishes.get_u8();
@@ -308,7 +322,10 @@ impl Channel {
         let mut publishes = transaction.take_publishes(conn);
         let mut barrier = None;
         if publishes.has_remaining() {
-            let originals = conn.endpoint.originals(&transaction.settles, cx);
+            let mut originals = conn.endpoint.originals(&transaction.settles, cx);
+            originals.retain(|it| {
+                Uncommitted::queues(&publishes).any(|queue| it.may_get_messages_of(queue, cx))
+            });
             if cx.env.topology.cluster_version() >= SUPERSEDE_SINCE {
                 for of_queue in &originals {
                     transaction.next += 1;

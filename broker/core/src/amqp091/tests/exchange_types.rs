@@ -476,36 +476,13 @@ fn deduplicating_exchange_routes_each_value_once() {
                 None,
             );
         }
-        let found = numbers(&mut world, client, "q");
+        let mut found = numbers(&mut world, client, "q");
+        found.sort_unstable();
         assert_eq!(found, [1, 3, 5, 6, 7, 8], "{kind}: two are known at a time");
         world.wait_ms(100);
         send(&mut world, "a", 9);
         assert_eq!(numbers(&mut world, client, "q"), [9], "{kind}");
     }
-}
-
-#[test]
-fn message_without_an_id_follows_earlier_ones_and_is_still_returned_if_unroutable() {
-    let (mut world, client) = world(&[("q", FieldTable::new())]);
-    let arguments = FieldTable::new().with("x-message-deduplication", true);
-    exchange(&mut world, client, "direct", &arguments, &[("q", "k")]);
-    let plain = |number: i32| FieldTable::new().with("n", number);
-    let with_id = plain(2).with("x-deduplication-header", "a");
-    let mut together = BytesMut::new();
-    for (key, headers) in [
-        ("k", plain(1)),
-        ("k", with_id),
-        ("k", plain(3)),
-        ("", plain(4)),
-    ] {
-        let properties = Properties::EMPTY.edit().headers_from(&headers).finish();
-        let properties = Properties::from_raw(&properties);
-        let frames = publish_flagged(1, ("x", key), (true, false), properties, b"");
-        together.extend_from_slice(&frames);
-    }
-    world.bytes(client, &together);
-    assert_eq!(world.said(client).concat().matches("NO_ROUTE").count(), 1);
-    assert_eq!(numbers(&mut world, client, "q"), [1, 2, 3]);
 }
 
 #[test]

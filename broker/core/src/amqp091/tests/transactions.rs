@@ -94,3 +94,17 @@ fn repeating_an_interrupted_replacement_leaves_one_message() {
     assert_eq!(forward(&mut world, client, "in"), COMMITTED);
     assert_eq!(count(&mut world, "in"), 1);
 }
+
+#[test]
+fn refused_commit_to_another_queue_keeps_the_id_of_its_input() {
+    let once = FieldTable::new().with("x-message-deduplication", true);
+    let full = FieldTable::new().with("x-overflow", "reject-publish");
+    let (mut world, client) = world(&[("in", once), ("out", full.with("x-max-length", 0))]);
+    world.topology.set_cluster_version(SUPERSEDE_SINCE);
+    publish(&mut world, client, "in");
+    assert!(forward(&mut world, client, "out")[0].contains("partial tx completion"));
+    world.disconnect(client);
+    let client = world.connect();
+    publish(&mut world, client, "in");
+    assert_eq!(count(&mut world, "in"), 1);
+}

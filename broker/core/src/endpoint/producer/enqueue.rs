@@ -315,6 +315,7 @@ impl Producer {
             ..*parts
         };
         let write = |out: &mut _| encode_enqueue(out, &[to.queue], None, &parts);
+        let write = |out: &mut _| encode_migrated(out, self.is_migrating, write);
         let number = endpoint.publisher.push(to.shard, run, cx.work, write);
         self.batches_end = self.batches_end.max(number + 1);
     }

@@ -23,6 +23,14 @@ pub(crate) struct Originals {
     runs: Vec<(u64, u64)>,
 }
 
+impl Originals {
+    /// Whether a message for `queue` can arrive in the originals' queue. An internal queue forwards
+    /// its messages, and those of a deleted queue are routed again.
+    pub(crate) fn may_get_messages_of(&self, queue: QueueId, cx: &StepContext<'_, '_>) -> bool {
+        queue == self.at.queue || cx.env.topology.queue(queue).is_none_or(|it| it.is_own())
+    }
+}
+
 impl Endpoint {
     /// The originals that these settles would remove.
     pub(crate) fn originals(

@@ -168,7 +168,7 @@ fn end_of_a_connection_is_awaited_only_if_it_has_a_subscription_or_a_will() {
 fn publishes_of_both_protocols_wait_for_an_unfinished_import_and_then_reach_its_bindings() {
     let mut rig = Rig::new();
     let (device, service) = (rig.connect(clean(V5, "c")), rig.world.connect());
-    let row = ParameterKey::unfinished_import("/").encode();
+    let row = ParameterKey::unfinished_import("/", "parts").encode();
     rig.world.put(row.clone(), ParameterRow::new(true).encode());
     rig.publish(device, message("t", "x", 1));
     let properties = warren_protocol::Properties::EMPTY;

@@ -5,9 +5,12 @@ use warren_cluster_core::rows::{RowTable, Transaction, Version, Write};
 
 use super::*;
 use crate::amqp091::tests::world::{HOME, World};
-use crate::definitions::{Owner, QueueKey, Tombstone, USER_GENERATIONS_SINCE};
+use crate::definitions::{
+    GENERATIONS_SINCE, Owner, QueueKey, Tombstone, VhostKey, VhostLimits, VhostRow,
+};
 use crate::ids::{QueueId, SessionId};
 use crate::operations::users::{self, Secret};
+use crate::operations::vhosts;
 
 /// The version of the checkpoint.
 const INSTALLED: Version = Version(900);
@@ -203,7 +206,7 @@ fn checkpoint_closes_the_connections_of_a_disconnected_or_recreated_user_only() 
     ];
     for (change, closes) in cases {
         let mut world = World::new();
-        world.topology.set_cluster_version(USER_GENERATIONS_SINCE);
+        world.topology.set_cluster_version(GENERATIONS_SINCE);
         let client = world.connect();
         let write = change(&world.topology).and_then(|mut it| it.writes.pop());
         let Some(Write::Put { value, .. }) = write else {
@@ -217,6 +220,35 @@ fn checkpoint_closes_the_connections_of_a_disconnected_or_recreated_user_only() 
         }]));
         let said = world.said(client).concat();
         assert_eq!(said.contains("CONNECTION_FORCED"), closes, "{said}");
+    }
+}
+
+#[test]
+fn checkpoint_closes_the_connections_of_a_recreated_vhost_but_not_of_a_changed_one() {
+    for is_recreated in [false, true] {
+        let mut world = World::new();
+        world.topology.set_cluster_version(GENERATIONS_SINCE);
+        let client = world.connect();
+        let topology = &world.topology;
+        let transaction = match is_recreated {
+            true => vhosts::add(
+                topology,
+                "new",
+                &VhostRow::default(),
+                VhostLimits::default(),
+            ),
+            false => vhosts::change(topology, "/", |row| row.description = "d".to_owned()),
+        };
+        let Some(Write::Put { value, .. }) = transaction.ok().map(|it| it.writes[0].clone()) else {
+            panic!("the vhost's row is not written");
+        };
+        world.take(last_chunk(vec![Change {
+            row: VhostKey { name: "/" }.encode(),
+            value: Some(value),
+            version: INSTALLED,
+        }]));
+        let said = world.said(client).concat();
+        assert_eq!(said.contains("CONNECTION_FORCED"), is_recreated, "{said}");
     }
 }
 

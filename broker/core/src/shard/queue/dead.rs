@@ -86,6 +86,7 @@ impl DeadMessages {
     pub(super) fn remove(&mut self, id: u64) -> Option<MessageRef> {
         let message = self.messages.remove(id)?;
         self.bytes -= message.body_len();
+        self.forget_unused_targets();
         Some(message)
     }
 
@@ -98,16 +99,18 @@ impl DeadMessages {
 
     /// Remembers a target that the queue's options no longer have.
     pub(super) fn leave(&mut self, target: &DeadLetterTarget) {
+        if self.former.len() == FORMER_MAX && self.unrouted == 0 {
+            self.former.clear();
+        }
         let is_new = !self.former.contains(target);
         if self.former.len() < FORMER_MAX && is_new {
             self.former.push(target.clone());
         }
     }
 
-    /// Sets the number of unrouted messages. Earlier targets are forgotten when it reaches zero.
-    pub(super) fn set_unrouted(&mut self, unrouted: u64) {
-        self.unrouted = unrouted;
-        if unrouted == 0 {
+    /// A routed message still needs its target, because corruption can withdraw its route.
+    pub(super) fn forget_unused_targets(&mut self) {
+        if self.messages.len() == 0 {
             self.former = Vec::new();
         }
     }

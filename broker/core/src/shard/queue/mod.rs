@@ -421,7 +421,7 @@ impl Queue {
             self.invalidate_group_keys();
         }
         let before = std::mem::replace(&mut self.options, options);
-        if self.has_unrouted()
+        if self.dead().is_some_and(|dead| dead.messages.len() > 0)
             && let Some(target) = target_in(before.as_ref())
             && target_in(self.options.as_ref()) != Some(target)
         {
@@ -562,7 +562,7 @@ impl Queue {
             return false;
         };
         message.set_routed();
-        dead.set_unrouted(dead.unrouted - 1);
+        dead.unrouted -= 1;
         true
     }
 
@@ -589,7 +589,7 @@ impl Queue {
     pub(crate) fn remove_unrouted(&mut self, bodies: &mut dyn Bodies) {
         if self.has_unrouted() {
             self.change_extras(|extras| {
-                extras.dead.set_unrouted(0);
+                extras.dead.unrouted = 0;
                 let DeadMessages {
                     messages, bytes, ..
                 } = &mut extras.dead;
@@ -600,6 +600,7 @@ impl Queue {
                     }
                     !message.is_routed()
                 });
+                extras.dead.forget_unused_targets();
             });
             self.forget_annotations(0..=u64::MAX);
         }

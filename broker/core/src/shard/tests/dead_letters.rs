@@ -262,6 +262,22 @@ fn corrupt_dead_letter_is_passed_by_later_ones_and_sent_after_its_repair() {
 }
 
 #[test]
+fn corrupt_dead_letter_keeps_its_target_after_a_change_of_policy() {
+    let mut rig = with_corrupt_dead_letter(5);
+    die_into(&mut rig, queue_of(0), None);
+    let config = QueueConfig {
+        cluster_version: 6,
+        ..QueueConfig::default()
+    };
+    let queue = queue_of(3);
+    rig.input(Input::Create { queue, config });
+    assert_eq!(sent_after_an_hour(&mut rig), [b"c".as_slice()]);
+    rig.repair(queue_of(0), 2);
+    rig.commit();
+    assert_eq!(targets(&mut rig), [(2, String::new())]);
+}
+
+#[test]
 fn corrupt_dead_letter_of_an_older_cluster_waits_for_its_repair() {
     let mut rig = with_corrupt_dead_letter(5);
     assert!(sent_after_an_hour(&mut rig).is_empty());

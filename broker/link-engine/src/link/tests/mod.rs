@@ -475,13 +475,14 @@ fn ordered_shovel_consumes_only_after_the_source_has_closed_its_previous_connect
     let mut rig = defined(shovel("src-queue", "from").with("dest-keep-order", true));
     rig.source.is_locked = true;
     rig.start();
+    assert!(rig.link().note().contains("previous connection"));
     rig.run_for(35_000);
     rig.expect(State::Failed, "previous connection");
     assert_eq!(rig.source.consumers.len(), 0);
     rig.source.is_locked = false;
     rig.run_for(1000);
     rig.expect(State::Running, "");
-    assert_eq!(rig.source.consumers.len(), 1);
+    assert_eq!((rig.source.consumers.len(), rig.link().note()), (1, ""));
 }
 
 #[test]

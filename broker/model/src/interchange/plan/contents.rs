@@ -66,7 +66,7 @@ impl Planner<'_> {
         let mut vhosts: BTreeSet<&str> = file.contents.keys().map(String::as_str).collect();
         let unsupported = file.unsupported.iter();
         vhosts.extend(unsupported.filter_map(|object| self.vhost_of(object)));
-        if self.options.prune || self.options.is_partial {
+        if self.options.prune || self.options.part == super::Part::Earlier {
             vhosts.extend(file.vhosts.keys().map(String::as_str));
         }
         // Even an empty single-vhost file requires its vhost to exist.

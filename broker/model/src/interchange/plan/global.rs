@@ -236,10 +236,8 @@ impl Planner<'_> {
             algorithm,
             tags: wanted.tags.clone(),
             limits: self.user_limits(wanted, present),
-            generation: present.map_or_else(
-                || self.topology.new_user_generation(),
-                |it| it.row.generation,
-            ),
+            generation: present
+                .map_or_else(|| self.topology.new_generation(), |it| it.row.generation),
         };
         if let Some(user) = present {
             let same = user.row.password_hash == row.password_hash;
@@ -290,7 +288,13 @@ impl Planner<'_> {
             });
             let key = VhostKey { name }.encode();
             let version = present.map(|vhost| vhost.version());
-            let value = wanted.encode();
+            let generation =
+                present.map_or_else(|| self.topology.new_generation(), |it| it.row().generation);
+            let value = VhostRow {
+                generation,
+                ..wanted
+            }
+            .encode();
             let changes = changes.unwrap_or_default();
             let row = (key, version, value);
             if let Some(mut piece) = change(unit, ObjectKind::Vhost, name, &changes, row) {
@@ -459,8 +463,8 @@ impl Planner<'_> {
         for name in &leaving.vhosts {
             if let Some(vhost) = self.topology.vhost(name) {
                 let row = VhostKey { name }.encode();
-                if self.topology.is_importing(name) {
-                    let deletion = unfinished::deletion(name);
+                for marker in self.topology.unfinished_imports(name) {
+                    let deletion = unfinished::deletion(name, marker);
                     unit.deletes.add(RowStore::Replicated, deletion);
                 }
                 delete(unit, ObjectKind::Vhost, &**name, row, vhost.version());

@@ -29,7 +29,7 @@ const OPTIONS: PlanOptions<'_> = PlanOptions {
     resets: false,
     strict: false,
     links: Links::Last,
-    is_partial: false,
+    part: Part::Whole,
     home: NodeIncarnation {
         node: NodeId(1),
         incarnation: 1,

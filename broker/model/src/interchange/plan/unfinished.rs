@@ -1,71 +1,158 @@
 //! Marks the vhosts whose routes an import creates in several transactions (decision 0009).
 //!
 //! A publish that meets only a part of those routes would be confirmed and dropped, so it waits.
+//! A marker is named after the last route that its import creates. A repeated import therefore
+//! finds its marker even if the file was edited meanwhile, and an unrelated import does not.
 //!
 //! Invariants:
 //! - The marker precedes or accompanies the vhost's first new route, and outlasts the last one.
 //! - A publish that could reach a queue before the import never waits.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use sha2::{Digest, Sha256};
 use warren_cluster_core::rows::{Precondition, Transaction, Write};
 
-use super::{Action, Links, Planner, UnitPlan};
+use super::{Action, Links, Part, Planner, UnitPlan};
 use crate::definitions::{ParameterKey, ParameterRow, RowStore, TransactionBatcher, VhostKey};
-use crate::interchange::ObjectKind;
+use crate::interchange::{Contents, ObjectKind};
 
 /// The cluster version from which all nodes know [`ParameterKey::unfinished_import`].
 pub const UNFINISHED_IMPORTS_SINCE: u32 = 6;
 
-fn marker(vhost: &str, holds_all: bool) -> Write {
+/// The marker of a file in several parts, whose last route is not known in advance.
+const PARTS: &str = "parts";
+
+/// An exchange, a queue or a binding of a file.
+#[derive(Clone, Copy)]
+struct Route<'a> {
+    kind: ObjectKind,
+    key: &'a [u8],
+    exists: bool,
+}
+
+impl Route<'_> {
+    fn marker_name(self) -> String {
+        let digest = Sha256::digest(self.key);
+        let hash = digest.first_chunk().map_or(0, |it| u64::from_be_bytes(*it));
+        format!("{}-{hash:016x}", self.kind)
+    }
+}
+
+fn marker(vhost: &str, name: &str, holds_all: bool) -> Write {
     Write::Put {
-        row: ParameterKey::unfinished_import(vhost).encode(),
+        row: ParameterKey::unfinished_import(vhost, name).encode(),
         value: ParameterRow::new(holds_all).encode(),
     }
 }
 
 impl Planner<'_> {
-    fn may_mark(&self, vhost: &str) -> bool {
-        self.topology.cluster_version() >= UNFINISHED_IMPORTS_SINCE
-            && !self.topology.is_importing(vhost)
+    /// The routes that the file has for this vhost, in the order of their creation.
+    fn routes(&self, name: &str) -> impl DoubleEndedIterator<Item = Route<'_>> {
+        let vhost = self.topology.vhost(name);
+        let contents = self.definitions.contents.get(name).into_iter();
+        contents.flat_map(move |contents| {
+            let exchanges = contents.exchanges.keys().map(move |name| Route {
+                kind: ObjectKind::Exchange,
+                key: name.as_bytes(),
+                exists: vhost.is_some_and(|it| it.exchange(name.as_bytes()).is_some()),
+            });
+            let queues = contents.queues.keys().map(move |name| Route {
+                kind: ObjectKind::Queue,
+                key: name.as_bytes(),
+                exists: vhost.is_some_and(|it| it.queue(name.as_bytes()).is_some()),
+            });
+            let bindings = contents.bindings.keys().map(move |row| Route {
+                kind: ObjectKind::Binding,
+                key: &row.key,
+                exists: vhost.is_some_and(|it| it.binding(row).is_some()),
+            });
+            exchanges.chain(queues).chain(bindings)
+        })
+    }
+
+    /// The markers of earlier imports whose work this import continues.
+    fn continued(&self, vhost: &str) -> BTreeSet<Arc<str>> {
+        let markers = BTreeSet::from_iter(self.topology.unfinished_imports(vhost).cloned());
+        let find = |name: &str| markers.get(name).cloned();
+        if self.options.part != Part::Whole {
+            return BTreeSet::from_iter(find(PARTS));
+        }
+        let contents = self.definitions.contents.get(vhost);
+        let gives_up = self.definitions.vhost.as_deref() == Some(vhost)
+            && contents.is_none_or(|it| *it == Contents::default());
+        if markers.is_empty() || gives_up || self.options.prune {
+            return markers;
+        }
+        let routes = self.routes(vhost);
+        routes.filter_map(|it| find(&it.marker_name())).collect()
+    }
+
+    /// The name of the marker that this import has to write before it creates routes.
+    fn new_marker(&self, vhost: &str) -> Option<String> {
+        if self.topology.cluster_version() < UNFINISHED_IMPORTS_SINCE {
+            return None;
+        }
+        let name = match self.options.part {
+            Part::Whole => self.routes(vhost).rfind(|it| !it.exists)?.marker_name(),
+            Part::Earlier => PARTS.to_owned(),
+            Part::Last => return None,
+        };
+        let mut markers = self.topology.unfinished_imports(vhost);
+        (!markers.any(|it| **it == *name)).then_some(name)
     }
 
     /// The marker that is created together with a new vhost. The users of an external backend can
     /// publish as soon as the vhost exists.
-    pub(super) fn marker_of_new_vhost(&self, name: &str) -> Option<Write> {
-        let has_contents = self.definitions.contents.contains_key(name);
-        let is_new = self.topology.vhost(name).is_none();
-        (is_new && (has_contents || self.options.is_partial) && self.may_mark(name))
-            .then(|| marker(name, true))
+    pub(super) fn marker_of_new_vhost(&self, vhost: &str) -> Option<Write> {
+        let is_new = self.topology.vhost(vhost).is_none();
+        let name = is_new.then(|| self.new_marker(vhost))??;
+        Some(marker(vhost, &name, true))
     }
 
     /// The transaction that marks an existing vhost before the changes of its unit.
     pub(super) fn mark_existing_vhost(&self, name: &str, unit: &UnitPlan) -> Option<Transaction> {
-        let vhost = self.topology.vhost(name).filter(|_| self.may_mark(name))?;
-        let is_atomic = unit.puts.len() + unit.federated.len() <= 1 && !self.options.is_partial;
+        let vhost = self.topology.vhost(name)?;
+        let is_atomic =
+            unit.puts.len() + unit.federated.len() <= 1 && self.options.part == Part::Whole;
         if is_atomic || unit.is_blocked() {
             return None;
         }
         let is_empty = vhost.queues().all(|it| it.is_own());
         let mut created = unit.entries.iter().filter(|it| it.action == Action::Create);
-        (is_empty || created.any(|it| it.kind == ObjectKind::Exchange)).then(|| Transaction {
+        let is_needed = is_empty || created.any(|it| it.kind == ObjectKind::Exchange);
+        let marker_name = is_needed.then(|| self.new_marker(name))??;
+        Some(Transaction {
             preconditions: vec![
                 Precondition::Present(VhostKey { name }.encode()),
-                Precondition::Absent(ParameterKey::unfinished_import(name).encode()),
+                Precondition::Absent(ParameterKey::unfinished_import(name, &marker_name).encode()),
             ],
-            writes: vec![marker(name, is_empty)],
+            writes: vec![marker(name, &marker_name, is_empty)],
         })
     }
 
-    /// Deletes the marker that this plan has written, or that an interrupted import has left.
-    pub(super) fn unmark(&self, name: &str, was_marked: bool, last: &mut TransactionBatcher) {
-        let is_last = !self.options.is_partial && self.options.links != Links::Only;
-        if is_last && (was_marked || self.topology.is_importing(name)) {
-            last.add(RowStore::Replicated, deletion(name));
+    /// Deletes the marker that this plan has written, and those of the imports that it completes.
+    pub(super) fn unmark(
+        &self,
+        vhost: &str,
+        (was_marked, unit): (bool, &UnitPlan),
+        last: &mut TransactionBatcher,
+    ) {
+        if self.options.part == Part::Earlier || self.options.links == Links::Only {
+            return;
+        }
+        let mut markers = self.continued(vhost);
+        markers.retain(|_| !unit.is_blocked());
+        let written = was_marked.then(|| self.new_marker(vhost)).flatten();
+        for name in markers.into_iter().chain(written.map(Arc::from)) {
+            last.add(RowStore::Replicated, deletion(vhost, &name));
         }
     }
 }
 
-pub(super) fn deletion(vhost: &str) -> Transaction {
-    let row = ParameterKey::unfinished_import(vhost).encode();
+pub(super) fn deletion(vhost: &str, name: &str) -> Transaction {
+    let row = ParameterKey::unfinished_import(vhost, name).encode();
     Transaction {
         preconditions: Vec::new(),
         writes: vec![Write::Delete { row }],

@@ -107,7 +107,8 @@ impl RouteCache {
         if message.has_extra_keys() || exchange.len() > usize::from(u8::MAX) {
             let exchange = vhost.exchange_to_publish(exchange)?;
             check_delay(exchange, &message)?;
-            vhost.walk_published(exchange, &message, out);
+            let walk = vhost.walk(exchange, &message, &mut out.destinations);
+            out.walked(&message, &walk);
             return Ok(());
         }
         let hash = hash(exchange, routing_key);
@@ -119,7 +120,8 @@ impl RouteCache {
         }
         let found = vhost.exchange_to_publish(exchange)?;
         check_delay(found, &message)?;
-        let walk = vhost.walk_published(found, &message, out);
+        let walk = vhost.walk(found, &message, &mut out.destinations);
+        out.walked(&message, &walk);
         if walk.repeatable && out.destinations.len() <= DESTINATIONS_MAX {
             let slot = self.take_slot(hash, exchange, routing_key);
             slot.fill(vhost, &walk, &out.destinations);

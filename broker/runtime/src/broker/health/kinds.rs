@@ -193,8 +193,8 @@ kinds! {
     PublishesRefused "publishes-refused" Messaging Attention Clients "Publishes are refused"
         "Correct the application, its permissions or the exchange that it publishes to.";
     ImportUnfinished "import-unfinished" Messaging Attention Clients "Import is unfinished"
-        "If no import or restore is running, repeat it. Any other import of this vhost also ends \
-        the wait, and its publishes then meet the existing bindings.";
+        "If no import or restore is running, repeat it. To give up, import a file with only `{}` \
+        into this vhost. Its publishes then meet the existing bindings.";
     SubscriptionsSuspended "subscriptions-suspended" Messaging Attention Clients
         "Subscriptions are suspended"
         "Restore the users' read permissions. If the restriction is intended, delete the \

@@ -146,6 +146,7 @@ fn definitions() -> impl Strategy<Value = Definitions> {
         description,
         tags,
         default_queue_type: if quorum { "quorum" } else { "" }.to_owned(),
+        generation: 0,
     });
     let permission = (".{0,8}", ".{0,8}").prop_map(|(configure, write)| PermissionRow {
         configure,

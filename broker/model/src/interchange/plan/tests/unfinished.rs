@@ -100,17 +100,21 @@ fn publishes_wait_after_an_interruption_or_a_part_until_an_import_completes() {
     for planned in &interrupted.plan(&file, &OPTIONS).transactions[..2] {
         interrupted.commit(planned.store, &planned.transaction);
     }
+    let unrelated = r#"{"queues": [{"vhost": "v", "name": "other", "durable": true}]}"#;
+    interrupted.import(&read(unrelated), &OPTIONS);
     assert!(interrupted.topology.awaits_import("v", b"new"));
-    interrupted.import(&file, &OPTIONS);
-    assert_eq!(interrupted.reached("new"), Some(2000));
+    interrupted.import(&self::file(2100), &OPTIONS);
+    assert_eq!(interrupted.reached("new"), Some(2100));
+    assert!(!interrupted.topology.has_unfinished_imports());
 
     let partial = PlanOptions {
-        is_partial: true,
+        part: Part::Earlier,
         ..OPTIONS
     };
     let mut world = world("{}");
     world.import(&read(r#"{"vhosts":[{"name":"v"}]}"#), &partial);
     world.import(&file, &partial);
+    world.import(&read(unrelated), &OPTIONS);
     assert_eq!(world.reached("amq.fanout"), None);
     world.import(&parse(b"{}", Some("v")).expect("is valid"), &OPTIONS);
     assert_eq!(world.reached("amq.fanout"), Some(2000));

@@ -158,7 +158,7 @@ fn remedy_for_a_full_vhost_is_to_remove_messages() {
 fn import_is_reported_if_it_stays_unfinished() {
     let mut world = World::new();
     world.declare("a", "q", &QueueRow::durable_classic(ShardId(1)));
-    let marker = ParameterKey::unfinished_import("a").encode();
+    let marker = ParameterKey::unfinished_import("a", "parts").encode();
     world.put(marker, ParameterRow::new(true).encode());
     assert_eq!(world.after(0).findings, []);
     let findings = world.after(GRACE_MS).findings;
