@@ -37,7 +37,7 @@ use crate::audit::{self, Event};
 use crate::broker::operations::{Undecided, decided};
 use crate::broker::{Broker, random};
 
-/// The maximum number of plans if the import conflicts with other changes.
+/// The maximum number of plans in a row that conflict with other changes and leave no less to do.
 const TRIES: usize = 5;
 /// The maximum number of transactions in flight. A lane may apply all of them in one step.
 const WINDOW: usize = 3;
@@ -95,7 +95,8 @@ pub enum ImportError {
     #[error("{}", .0.message())]
     NotAllowed(Status),
     #[error(
-        "the import conflicted with concurrent changes {TRIES} times in a row; run the import again"
+        "the import conflicted with concurrent changes {TRIES} times in a row; run the import again, \
+         because publishes may be waiting for the rest of it"
     )]
     Contended,
     #[error("cannot import the definitions: {0}")]
@@ -184,7 +185,8 @@ async fn plan_and_commit(
     let mut sessions = SessionsInUse::default();
     let mut first: Option<Outcome> = None;
     let is_first_part = permit.is_some();
-    for _ in 0..TRIES {
+    let (mut tries, mut fewest_changes) = (0, usize::MAX);
+    while tries < TRIES {
         // A later topology could lack a subscription whose client the search has not seen.
         let topology = Arc::clone(&broker.topology());
         if definitions.origin.is_some() {
@@ -197,6 +199,13 @@ async fn plan_and_commit(
         if is_first_part {
             check_object_limits(broker, &plan)?;
         }
+        let changes = plan.entries.len() - plan.count(Action::Same);
+        tries = if changes < fewest_changes {
+            1
+        } else {
+            tries + 1
+        };
+        fewest_changes = fewest_changes.min(changes);
         let begins = first.is_none();
         let outcome = first.get_or_insert_with(|| counted(&plan, options));
         outcome.blocked.clone_from(&plan.blocked);

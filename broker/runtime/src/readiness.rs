@@ -201,7 +201,12 @@ impl CatchUp {
             let lacks_voters = awaited_voters.is_some_and(|it| voters.len() < it);
             incomplete += u32::from(lacks_voters || voters.iter().any(is_predecessor));
             let Some(own) = own else { continue };
-            if has_joined(row, status, own) && !status.health.lagging.contains(&own) {
+            // A new node gets its vote together with another one, which may be down.
+            let is_member = status.members.all().any(|it| it == own);
+            let needs_no_vote = is_member && !awaits_peers && namesakes.is_empty();
+            if (needs_no_vote || has_joined(row, status, own))
+                && !status.health.lagging.contains(&own)
+            {
                 self.0.insert(*shard);
             }
             behind += u32::from(!self.0.contains(shard));
@@ -308,6 +313,19 @@ mod tests {
         assert!(check([&[3], &[3]]).is_err());
         assert!(check([&[], &[3]]).is_err());
         assert_eq!(check([&[3], &[2]]), Ok(()));
+    }
+
+    #[test]
+    fn new_node_waits_for_its_vote_only_for_a_while() {
+        let (directory, mut led) = (
+            directory(&["a", "b", "c"], &[1, 2, 3]),
+            led(&[1], [&[], &[]]),
+        );
+        for status in led.values_mut() {
+            status.members.learners = replicas(&[2, 3]);
+        }
+        let check = |awaits| CatchUp::default().check(&directory, (&led, &[]), NodeId(3), awaits);
+        assert_eq!([Some(1), None].map(|it| check(it).is_ok()), [false, true]);
     }
 
     #[test]

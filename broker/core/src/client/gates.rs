@@ -44,13 +44,14 @@ impl<P> Client<P> {
     #[inline]
     pub(super) fn pauses_publishes(&self) -> bool {
         self.endpoint.flow.blocked
+            || self.endpoint.flow.awaits_import
             || self.endpoint.is_paused_by_queue()
             || self.endpoint.publisher.is_at_limit()
     }
 
     #[inline]
     pub(super) fn pauses_all_input(&self) -> bool {
-        self.endpoint.flow.stale.is_some()
+        (self.endpoint.flow.stale.is_some() && !self.endpoint.flow.awaits_import)
             || self.buffered.held_bytes >= self.options.held_bytes_max
             || self.waits_for_budget()
             || self.awaits_lookup()

@@ -66,7 +66,7 @@ impl<'a> ParameterKey<'a> {
     }
 
     /// The key of the marker of an import that has not created all of a vhost's routes yet. Its
-    /// value is true if all publishes wait, and false if only those to newer exchanges do.
+    /// value is true if all publishes wait, and false if only those to the exchange `name` do.
     #[must_use]
     pub fn unfinished_import(vhost: &'a str, name: &'a str) -> Self {
         Self {

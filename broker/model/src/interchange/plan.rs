@@ -189,17 +189,9 @@ pub fn plan(definitions: &Definitions, topology: &Topology, options: &PlanOption
         let new_unit = || UnitPlan::new(Unit::Vhost(Arc::from(vhost)), options.strict);
         let (mut unit, mut links) = (new_unit(), new_unit());
         planner.contents(vhost, cluster_is_blocked, &mut unit, &mut links);
-        let marking = planner.mark_existing_vhost(vhost, &unit);
         let is_created = definitions.vhosts.contains_key(vhost) && !cluster_is_blocked;
-        let is_marked =
-            marking.is_some() || (is_created && planner.marker_of_new_vhost(vhost).is_some());
-        planner.unmark(vhost, (is_marked, &unit), &mut access);
-        plan.transactions.extend(marking.map(|transaction| Planned {
-            unit: Unit::Cluster,
-            store: RowStore::Replicated,
-            transaction,
-            starts_links: false,
-        }));
+        let marking = planner.mark_and_unmark(&unit, (vhost, is_created), &mut access);
+        plan.add_transactions(&Unit::Cluster, marking, false);
         all_links.extend(plan.add_vhost(unit, links, options.links));
     }
     plan.add_transactions(&Unit::Cluster, access, false);

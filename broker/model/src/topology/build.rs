@@ -284,14 +284,8 @@ impl Topology {
             self.in_vhost(key.vhost, step, |vhost, _| vhost.is_protected = is_on);
         } else if key.is_unfinished_import() {
             let mut markers = (self.unfinished_imports.remove(key.vhost)).unwrap_or_default();
-            match row {
-                Some(row) if row == ParameterRow::new(true) => {
-                    markers.insert(key.name.into(), Version(0))
-                }
-                Some(_) => markers.insert(key.name.into(), version),
-                None => markers.remove(key.name),
-            };
-            if !markers.is_empty() {
+            markers.set(key.name, row.map(|it| it == ParameterRow::new(true)));
+            if markers.names().next().is_some() {
                 self.unfinished_imports.insert(key.vhost.into(), markers);
             }
         } else if let Some(component) = Component::from_name(key.component) {

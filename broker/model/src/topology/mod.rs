@@ -45,6 +45,7 @@ mod effective_options;
 pub mod hash_and_random;
 pub mod headers;
 mod id_ranges;
+mod imports;
 mod indexes;
 mod link_parameters;
 mod link_states;
@@ -121,9 +122,7 @@ pub struct Topology {
     security: u64,
     /// Whether any vhost has ever been traced.
     traces: bool,
-    /// The markers of unfinished imports, by vhost and name. Publishes wait if their exchange has
-    /// at least the version of a marker.
-    unfinished_imports: OrdMap<Arc<str>, OrdMap<Arc<str>, Version>>,
+    unfinished_imports: OrdMap<Arc<str>, imports::Markers>,
     vhosts: Map<Arc<str>, Arc<Vhost>>,
     id_ranges: PackedSet<id_ranges::IdRange>,
     users: Map<Arc<str>, Arc<User>>,
@@ -424,39 +423,6 @@ impl Topology {
     #[must_use]
     pub fn security_serial(&self) -> u64 {
         self.security
-    }
-
-    #[must_use]
-    #[inline]
-    pub fn has_unfinished_imports(&self) -> bool {
-        !self.unfinished_imports.is_empty()
-    }
-
-    #[must_use]
-    pub fn is_importing(&self, vhost: &str) -> bool {
-        self.unfinished_imports.contains_key(vhost)
-    }
-
-    /// The names of the markers that unfinished imports have in this vhost.
-    pub fn unfinished_imports(&self, vhost: &str) -> impl Iterator<Item = &Arc<str>> {
-        let markers = self.unfinished_imports.get(vhost);
-        markers.into_iter().flat_map(OrdMap::keys)
-    }
-
-    pub fn importing_vhosts(&self) -> impl Iterator<Item = &Arc<Vhost>> {
-        self.unfinished_imports
-            .keys()
-            .filter_map(|it| self.vhost(it))
-    }
-
-    /// Whether a publish to this exchange must wait, because an import may add to its routes.
-    #[must_use]
-    pub fn awaits_import(&self, vhost: &str, exchange: &[u8]) -> bool {
-        self.unfinished_imports.get(vhost).is_some_and(|markers| {
-            let exchange = self.vhost(vhost).and_then(|it| it.exchange(exchange));
-            let version = exchange.map_or(Version(0), |it| it.version);
-            markers.values().any(|from| version >= *from)
-        })
     }
 
     /// Whether any vhost may be traced.

@@ -76,15 +76,14 @@ pub(super) async fn commit_all(
             .for_each(|it| notes.push(it));
     }
     sum.notes.extend(notes.lines());
-    // A last part without objects lets the waiting publishes continue.
-    let last = Definitions {
-        contents: vhosts
-            .into_iter()
-            .map(|it| (it, Contents::default()))
-            .collect(),
-        ..Definitions::default()
-    };
-    plan_and_commit(None, broker, Arc::new(last), (omit, Part::Last), listener).await?;
+    plan_and_commit(
+        None,
+        broker,
+        last_part(vhosts),
+        (omit, Part::Last),
+        listener,
+    )
+    .await?;
     if options.links == Links::Last {
         let only = ImportOptions {
             links: Links::Only,
@@ -100,6 +99,15 @@ pub(super) async fn commit_all(
         sum.notes.extend(notes);
     }
     Ok(sum)
+}
+
+/// A part without objects, which lets the waiting publishes of these vhosts continue.
+fn last_part(vhosts: BTreeSet<String>) -> Arc<Definitions> {
+    let contents = vhosts.into_iter().map(|it| (it, Contents::default()));
+    Arc::new(Definitions {
+        contents: contents.collect(),
+        ..Definitions::default()
+    })
 }
 
 /// Keeps one entry per blocked unit. Returns the part's notes.

@@ -44,7 +44,7 @@ fn publish(world: &mut World, client: usize, queue: &str, body: &str) {
 
 /// Gets the next message without acknowledging it. Returns its headers and whether it has an
 /// expiration.
-pub(super) fn get(world: &mut World, client: usize, queue: &str) -> Option<(FieldTable, bool)> {
+pub(crate) fn get(world: &mut World, client: usize, queue: &str) -> Option<(FieldTable, bool)> {
     let get = BasicGet {
         queue: short(queue),
         no_ack: false,

@@ -49,7 +49,8 @@ pub(crate) struct Flow {
     pub(crate) blocked: bool,
     /// The time of the next check of the lease or of an import, while input waits for it.
     pub(crate) stale: Option<Instant>,
-    awaits_import: bool,
+    /// The wait is for an import, so acknowledgements may overtake the publishes.
+    pub(crate) awaits_import: bool,
     /// The time of the next periodic check. The session then calls [`Endpoint::check_missed`], and
     /// may use this timer for its own waits too.
     pub(crate) check_at: Option<Instant>,
@@ -267,6 +268,7 @@ impl Endpoint {
     pub(crate) fn wait_for_definitions(&mut self, cx: &StepContext<'_, '_>) {
         let again = cx.now.plus_millis(RECHECK_MILLIS);
         self.flow.stale.get_or_insert(again);
+        self.flow.awaits_import = false;
     }
 
     /// Blocks input for a limited time, because the next request reads the definitions.

@@ -191,3 +191,32 @@ fn publishes_of_both_protocols_wait_for_an_unfinished_import_and_then_reach_its_
     assert_eq!(rig.world.said(service), ["0 connection.unblocked()"]);
     assert_eq!(levels(&rig.world, "q1").ready, 2);
 }
+
+#[test]
+fn acknowledgement_overtakes_a_publish_that_waits_for_an_import() {
+    use warren_protocol::methods::BasicAck;
+
+    let mut rig = Rig::new();
+    let (world, properties) = (&mut rig.world, warren_protocol::Properties::EMPTY);
+    let worker = world.connect();
+    world.bytes(worker, &publish_frames(1, "", "q1", properties, b"job"));
+    assert!(crate::amqp091::tests::dead_letters::get(world, worker, "q1").is_some());
+    let row = ParameterKey::unfinished_import("/", "amq.topic").encode();
+    world.put(row, ParameterRow::new(false).encode());
+    world.bytes(
+        worker,
+        &publish_frames(1, "amq.topic", "t", properties, b"x"),
+    );
+    let ack = BasicAck {
+        delivery_tag: 1,
+        multiple: false,
+    };
+    world.send(worker, 1, ack);
+    for _ in 0..4 {
+        world.wait_ms(200);
+        world.bytes(worker, &[]);
+    }
+    assert!(world.said(worker).concat().contains("import"));
+    world.disconnect(worker);
+    assert_eq!(levels(world, "q1").ready, 0);
+}

@@ -1,8 +1,9 @@
 //! Marks the vhosts whose routes an import creates in several transactions (decision 0009).
 //!
 //! A publish that meets only a part of those routes would be confirmed and dropped, so it waits.
-//! A marker is named after the last route that its import creates. A repeated import therefore
-//! finds its marker even if the file was edited meanwhile, and an unrelated import does not.
+//! In a vhost that has queues, each new exchange gets a marker with its name. Otherwise one marker
+//! holds all publishes, and is named after the last route that its import creates. A repeated
+//! import thus finds its markers even if the file was edited, and an unrelated import does not.
 //!
 //! Invariants:
 //! - The marker precedes or accompanies the vhost's first new route, and outlasts the last one.
@@ -75,18 +76,17 @@ impl Planner<'_> {
     /// The markers of earlier imports whose work this import continues.
     fn continued(&self, vhost: &str) -> BTreeSet<Arc<str>> {
         let markers = BTreeSet::from_iter(self.topology.unfinished_imports(vhost).cloned());
-        let find = |name: &str| markers.get(name).cloned();
-        if self.options.part != Part::Whole {
-            return BTreeSet::from_iter(find(PARTS));
-        }
         let contents = self.definitions.contents.get(vhost);
         let gives_up = self.definitions.vhost.as_deref() == Some(vhost)
             && contents.is_none_or(|it| *it == Contents::default());
-        if markers.is_empty() || gives_up || self.options.prune {
+        if markers.is_empty() || gives_up || self.options.prune || self.options.part == Part::Last {
             return markers;
         }
-        let routes = self.routes(vhost);
-        routes.filter_map(|it| find(&it.marker_name())).collect()
+        let exchanges = contents
+            .into_iter()
+            .flat_map(|it| it.exchanges.keys().cloned());
+        let names = self.routes(vhost).map(Route::marker_name).chain(exchanges);
+        names.filter_map(|it| markers.get(&*it).cloned()).collect()
     }
 
     /// The name of the marker that this import has to write before it creates routes.
@@ -111,43 +111,55 @@ impl Planner<'_> {
         Some(marker(vhost, &name, true))
     }
 
-    /// The transaction that marks an existing vhost before the changes of its unit.
-    pub(super) fn mark_existing_vhost(&self, name: &str, unit: &UnitPlan) -> Option<Transaction> {
-        let vhost = self.topology.vhost(name)?;
+    /// Adds the markers of an existing vhost, which precede the changes of its unit. Returns their
+    /// names.
+    fn mark(&self, name: &str, unit: &UnitPlan, first: &mut TransactionBatcher) -> Vec<String> {
         let is_atomic =
             unit.puts.len() + unit.federated.len() <= 1 && self.options.part == Part::Whole;
-        if is_atomic || unit.is_blocked() {
-            return None;
-        }
+        let is_known = self.topology.cluster_version() >= UNFINISHED_IMPORTS_SINCE;
+        let vhost = self.topology.vhost(name);
+        let Some(vhost) = vhost.filter(|_| is_known && !is_atomic && !unit.is_blocked()) else {
+            return Vec::new();
+        };
         let is_empty = vhost.queues().all(|it| it.is_own());
-        let mut created = unit.entries.iter().filter(|it| it.action == Action::Create);
-        let is_needed = is_empty || created.any(|it| it.kind == ObjectKind::Exchange);
-        let marker_name = is_needed.then(|| self.new_marker(name))??;
-        Some(Transaction {
-            preconditions: vec![
-                Precondition::Present(VhostKey { name }.encode()),
-                Precondition::Absent(ParameterKey::unfinished_import(name, &marker_name).encode()),
-            ],
-            writes: vec![marker(name, &marker_name, is_empty)],
-        })
+        let created = unit.entries.iter().filter(|it| it.action == Action::Create);
+        let exchanges = created.filter(|it| it.kind == ObjectKind::Exchange);
+        let markers = match is_empty {
+            true => Vec::from_iter(self.new_marker(name)),
+            false => Vec::from_iter(exchanges.map(|it| it.name.clone())),
+        };
+        for marker_name in &markers {
+            let transaction = Transaction {
+                preconditions: vec![Precondition::Present(VhostKey { name }.encode())],
+                writes: vec![marker(name, marker_name, is_empty)],
+            };
+            first.add(RowStore::Replicated, transaction);
+        }
+        markers
     }
 
-    /// Deletes the marker that this plan has written, and those of the imports that it completes.
-    pub(super) fn unmark(
+    /// Returns the changes that precede the vhost's unit. Adds the deletions of this plan's markers
+    /// to `last`, and those of the imports that it completes.
+    pub(super) fn mark_and_unmark(
         &self,
-        vhost: &str,
-        (was_marked, unit): (bool, &UnitPlan),
+        unit: &UnitPlan,
+        (vhost, is_created): (&str, bool),
         last: &mut TransactionBatcher,
-    ) {
-        if self.options.part == Part::Earlier || self.options.links == Links::Only {
-            return;
+    ) -> TransactionBatcher {
+        let mut first = TransactionBatcher::default();
+        let mut written = self.mark(vhost, unit, &mut first);
+        if is_created && self.topology.vhost(vhost).is_none() {
+            written.extend(self.new_marker(vhost));
         }
-        let mut markers = self.continued(vhost);
-        markers.retain(|_| !unit.is_blocked());
-        let written = was_marked.then(|| self.new_marker(vhost)).flatten();
-        for name in markers.into_iter().chain(written.map(Arc::from)) {
-            last.add(RowStore::Replicated, deletion(vhost, &name));
+        if self.options.part != Part::Earlier && self.options.links != Links::Only {
+            let mut markers = self.continued(vhost);
+            markers.retain(|_| !unit.is_blocked());
+            markers.extend(written.into_iter().map(Arc::from));
+            for name in markers {
+                last.add(RowStore::Replicated, deletion(vhost, &name));
+            }
         }
+        first
     }
 }
 

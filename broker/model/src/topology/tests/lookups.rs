@@ -272,7 +272,7 @@ fn unreadable_rows_are_reported_and_the_rest_is_applied() {
     assert_eq!(
         error.to_string(),
         "definitions row '\\x00\\x03bad' of kind 1 and version 1: the row has format 200, \
-         but this version of Warren reads only formats up to 1"
+         but this version of Warren reads only formats up to 2"
     );
     assert!(topology.vhost("good").is_some());
     assert!(topology.vhost("bad").is_none());

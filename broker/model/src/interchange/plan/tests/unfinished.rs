@@ -100,8 +100,9 @@ fn publishes_wait_after_an_interruption_or_a_part_until_an_import_completes() {
     for planned in &interrupted.plan(&file, &OPTIONS).transactions[..2] {
         interrupted.commit(planned.store, &planned.transaction);
     }
-    let unrelated = r#"{"queues": [{"vhost": "v", "name": "other", "durable": true}]}"#;
+    let unrelated = r#"{"exchanges": [{"vhost": "v", "name": "other", "type": "direct"}]}"#;
     interrupted.import(&read(unrelated), &OPTIONS);
+    assert_eq!(interrupted.reached("other"), Some(0));
     assert!(interrupted.topology.awaits_import("v", b"new"));
     interrupted.import(&self::file(2100), &OPTIONS);
     assert_eq!(interrupted.reached("new"), Some(2100));
