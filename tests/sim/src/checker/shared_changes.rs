@@ -50,7 +50,7 @@ pub(crate) struct SharedChanges {
     probes: u32,
     /// The declares and binds of the current queue that have had no response.
     unanswered: u32,
-    /// A late declare or bind may undo the current change.
+    /// A late declare or bind, or the final deletion, may undo the current change.
     may_be_undone: bool,
     /// The queues that remain at the end of the run.
     pub(crate) leftovers: Vec<String>,
@@ -74,6 +74,14 @@ impl SharedChanges {
         self.is_acknowledged |= is_success && round == self.round;
     }
 
+    /// Returns a queue that an instance must delete at the end of the run. A publish that is still
+    /// on its way then proves nothing.
+    pub(crate) fn take_leftover(&mut self) -> Option<String> {
+        let queue = self.leftovers.pop()?;
+        self.may_be_undone |= queue == self.round.queue();
+        Some(queue)
+    }
+
     /// Judges a publish that was sent after the round's first response. Returns the violation.
     pub(crate) fn probed(&mut self, round: Round, is_routed: bool) -> Option<String> {
         if round != self.round {
@@ -90,5 +98,20 @@ impl SharedChanges {
         let result = if is_routed { "routed" } else { "dropped" };
         let (queue, change) = (round.queue(), round.change());
         is_wrong.then(|| format!("{queue}: a message was {result} after a response to {change:?}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dropped_message_is_a_violation_until_its_queue_is_deleted_at_the_end() {
+        let mut shared = SharedChanges::default();
+        let round = shared.round();
+        shared.leftovers = vec![round.queue()];
+        assert!(shared.probed(round, false).is_some());
+        assert_eq!(shared.take_leftover(), Some(round.queue()));
+        assert_eq!(shared.probed(round, false), None);
     }
 }

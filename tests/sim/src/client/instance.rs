@@ -29,7 +29,7 @@ impl Client {
         let round = checker.shared.round();
         let shared = &mut checker.shared;
         self.request = if self.draining {
-            let Some(queue) = shared.leftovers.pop() else {
+            let Some(queue) = shared.take_leftover() else {
                 return;
             };
             self.send(|out| encode_change(Change::Delete, &queue, out));
