@@ -74,6 +74,9 @@ pub struct Start {
 pub struct Settings {
     /// Randomises election timeouts.
     pub seed: u64,
+    /// Varies the order in which voters campaign, so that the leaderships of a failed node go to
+    /// different nodes. All voters of a shard should use the same key, or their votes can split.
+    pub campaign_key: Option<u32>,
     /// Whether followers are notified of each commit immediately, because clients wait for them to
     /// apply it. Otherwise they learn of it with the next append or heartbeat.
     pub broadcasts_commits: bool,
@@ -312,14 +315,6 @@ impl Consensus {
     pub fn set_fitness(&mut self, fitness: Fitness) {
         if let Some(group) = self.group_mut() {
             group.set_fitness(fitness);
-        }
-    }
-
-    /// Varies the order in which voters campaign, so that the leaderships of a failed node go to
-    /// different nodes. All voters of a shard should use the same key, or their votes can split.
-    pub fn shuffle_campaign_order(&mut self, key: u32) {
-        if let Some(group) = self.group_mut() {
-            group.shuffle_campaign_order(key);
         }
     }
 

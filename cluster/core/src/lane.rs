@@ -53,7 +53,6 @@ mod peers;
 mod receive;
 mod reconcile;
 mod recovery;
-mod relay;
 mod remote_batches;
 mod remote_queues;
 mod remove_replica;
@@ -102,7 +101,6 @@ use leases::LeaseRenewals;
 use lifecycle::Lifecycle;
 use peers::Peers;
 use reconcile::Reconciler;
-use relay::Relays;
 use remote_queues::RemoteQueues;
 use remove_replica::ReplicaRemovals;
 use repair::Repairs;
@@ -215,7 +213,6 @@ pub struct Lane<M: Machine, T> {
     // Other nodes: their connections, clocks and disks.
     peers: Peers,
     routes: Routes,
-    relays: Relays,
     clock: WallClock,
     lease_renewals: LeaseRenewals,
     disks: Disks,

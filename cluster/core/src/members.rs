@@ -41,40 +41,6 @@ pub const ADMINS_MAX: usize = 1000;
 /// The first cluster version whose nodes can read [`crate::rows::Write::Leap`].
 pub const LEAPS_SINCE: u32 = 2;
 
-/// The first cluster version whose nodes can read disk reports, compressed checkpoints and aliases.
-pub const DISK_REPORTS_SINCE: u32 = 3;
-
-/// The first cluster version whose nodes can read several effects from one message.
-pub const PACKED_EFFECTS_SINCE: u32 = 4;
-
-/// The cluster version from which one message to a leader can contain several inputs.
-pub const PACKED_INPUTS_SINCE: u32 = 5;
-
-/// The cluster version from which leaders send commit offers.
-pub const COMMIT_OFFERS_SINCE: u32 = 5;
-
-/// The first cluster version whose nodes can restore omitted batches and bodies.
-pub const REFERENCES_SINCE: u32 = 5;
-
-/// The first cluster version whose nodes measure the round trip to every peer.
-pub const DISTANCES_SINCE: u32 = 5;
-
-/// The first cluster version whose voters campaign in a different order for each shard.
-pub const SHUFFLED_CAMPAIGNS_SINCE: u32 = 4;
-
-/// The first cluster version whose nodes act on a [`crate::rows::RowGap`].
-pub const ROW_GAPS_SINCE: u32 = 4;
-
-/// The first cluster version whose nodes relay all messages and calls around a broken link.
-pub const RELAYS_SINCE: u32 = 5;
-
-/// The first cluster version whose nodes can read [`crate::peer_message::SteadinessReport`].
-pub const STEADINESS_SINCE: u32 = 5;
-
-/// The cluster version from which several transactions share an entry, and a node reports its
-/// version of the definitions immediately only to their senders.
-pub const GROUP_COMMIT_SINCE: u32 = 5;
-
 /// The first cluster version whose nodes recognise a [`crate::machine::Machine::gap_notice`].
 pub const GAP_NOTICES_SINCE: u32 = 6;
 

@@ -13,7 +13,6 @@ pub(crate) mod compression;
 mod disk_report;
 mod mail;
 pub(crate) mod packet;
-mod relayed;
 mod steadiness_report;
 mod transfer;
 
@@ -29,10 +28,9 @@ use crate::rows::Version;
 use crate::send_buffer::{SendBuffer, detached};
 pub use client_message::ClientMessage;
 pub use disk_report::DiskReport;
-pub use mail::{Envelope, HeartbeatRound, Mail, RelayRoute};
+pub use mail::{Envelope, HeartbeatRound, Mail};
 pub use packet::is_relayed;
 use packet::{Content, Packet};
-pub use relayed::Relayed;
 pub use steadiness_report::{Observation, SteadinessReport};
 pub use transfer::{BodyOf, Transfer, TransferKind};
 
@@ -59,6 +57,7 @@ const ROWS: u8 = 10;
 const ROWS_ACK: u8 = 11;
 const KEEPALIVE: u8 = 12;
 const POST: u8 = 13;
+/// A joining node of 0.5.0 sends this until it knows the cluster version. It is skipped.
 const FREE_SPACE: u8 = 14;
 const LEASE_REQUEST: u8 = 15;
 const FRESH: u8 = 16;
@@ -119,7 +118,7 @@ pub enum PeerMessage {
         seq: Seq,
         outcome: Outcome,
     },
-    /// The leader has synced a batch of the receiver, since cluster version 5.
+    /// The leader has synced a batch of the receiver.
     CommitOffer(CommitOffer),
     /// A batch arrived after a gap, so the receiver must resend all its batches in flight.
     Resend { origin: OriginId },
@@ -127,12 +126,9 @@ pub enum PeerMessage {
     Closed { origin: OriginId },
     /// The shard's leader and its term, as far as the sender knows.
     Leader { node: NodeId, term: Term },
-    /// The sender's free disk space for publishes, for all shards. `None` means that its disk is
-    /// full.
-    FreeSpace { bytes: Option<u64> },
-    /// Replaces [`Self::FreeSpace`] since cluster version 3.
+    /// The free space and the speed of the sender's disk.
     Disk(DiskReport),
-    /// The failures of other nodes that the sender has observed, since cluster version 5.
+    /// The failures of other nodes that the sender has observed.
     Steadiness(SteadinessReport),
     /// Part of rebuilding a replica, or of repairing a body.
     Transfer(Transfer),
@@ -169,8 +165,6 @@ pub enum PeerMessage {
     },
     /// Opaque bytes for the receiver's driver. They arrive at most once.
     Post { bytes: Bytes },
-    /// Messages about rows that a third node forwards, before cluster version 5.
-    Relayed(Relayed),
 }
 
 /// A chunk of a node's feed of its unlogged rows.
@@ -198,7 +192,6 @@ impl PeerMessage {
             } => TrafficClass::Data,
             Self::Client { message, .. } if message.is_bulk() => TrafficClass::Effects,
             Self::Transfer(transfer) if transfer.is_bulk() => TrafficClass::Data,
-            Self::Relayed(relayed) => relayed.class,
             _ => TrafficClass::Control,
         }
     }
@@ -239,13 +232,10 @@ impl PeerMessage {
                 head.put_u64_le(node.0);
                 head.put_u64_le(term.0);
             }
-            // On the wire, 0 means a full disk, so `Some(0)` is sent as 1.
-            Self::FreeSpace { bytes } => head.put_u64_le(bytes.map_or(0, |bytes| bytes.max(1))),
             Self::CommitOffer(offer) => commit_offer::encode(offer, head),
             Self::Disk(report) => report.encode(head),
             Self::Steadiness(report) => report.encode(head),
             Self::Transfer(transfer) => transfer.encode(body),
-            Self::Relayed(relayed) => relayed.encode(body),
             Self::Client {
                 term,
                 incarnation,
@@ -314,14 +304,13 @@ impl PeerMessage {
     fn kind(&self) -> u8 {
         match self {
             Self::Raft(_) => RAFT,
-            Self::Propose { .. } | Self::Relayed(_) => PROPOSE,
+            Self::Propose { .. } => PROPOSE,
             Self::Opened { .. } => OPENED,
             Self::Outcome { .. } => OUTCOME,
             Self::CommitOffer(_) => COMMIT_OFFER,
             Self::Resend { .. } => RESEND,
             Self::Closed { .. } => CLOSED,
             Self::Leader { .. } => LEADER,
-            Self::FreeSpace { .. } => FREE_SPACE,
             Self::Disk(_) => DISK,
             Self::Steadiness(_) => STEADINESS,
             Self::Transfer(_) => TRANSFER,
@@ -395,9 +384,6 @@ impl PeerMessage {
                 rest.clear();
                 Self::Raft(message)
             }
-            PROPOSE if shard == ShardId::LOCAL_DEFINITIONS => {
-                Self::Relayed(Relayed::decode(&mut rest)?)
-            }
             PROPOSE => Self::Propose {
                 known: Version(read::u64(&mut rest)?),
                 entry: cacheable(std::mem::take(&mut rest), whole),
@@ -426,9 +412,6 @@ impl PeerMessage {
             LEADER => Self::Leader {
                 node: NodeId(read::u64(&mut rest)?),
                 term: Term(read::u64(&mut rest)?),
-            },
-            FREE_SPACE => Self::FreeSpace {
-                bytes: Some(read::u64(&mut rest)?).filter(|bytes| *bytes > 0),
             },
             COMMIT_OFFER => Self::CommitOffer(commit_offer::decode(&mut rest)?),
             DISK => Self::Disk(DiskReport::decode(&mut rest)?),
@@ -516,7 +499,10 @@ fn peer_messages(rest: &mut Bytes) -> Result<Vec<(ShardId, PeerMessage)>, &'stat
         if rest.len() < length {
             return Err(read::TRUNCATED);
         }
-        peer_messages.push(PeerMessage::decode(rest.split_to(length), whole)?);
+        let message = rest.split_to(length);
+        if message.first() != Some(&FREE_SPACE) {
+            peer_messages.push(PeerMessage::decode(message, whole)?);
+        }
     }
     Ok(peer_messages)
 }
@@ -584,10 +570,6 @@ mod tests {
                 node: NodeId(2),
                 term: Term(9),
             },
-            PeerMessage::FreeSpace { bytes: None },
-            PeerMessage::FreeSpace {
-                bytes: Some(u64::MAX),
-            },
         ]
         .into_iter()
         .chain(transfers())
@@ -599,32 +581,10 @@ mod tests {
     }
 
     #[test]
-    fn relayed_message_round_trips_and_is_ignored_by_older_nodes() {
-        let known = PeerMessage::LeaseRequest {
-            stamp: 5,
-            known: Version(7),
-        };
-        let between = (NodeId(1), NodeId(3));
-        let relayed = Relayed::new(between, true, ShardId::DEFINITIONS, &known);
-        let mut mail = Mail::default();
-        let peer_message = PeerMessage::Relayed(relayed.clone());
-        mail.send(NodeId(2), ShardId::LOCAL_DEFINITIONS, &peer_message);
-        let mut envelopes = Vec::new();
-        mail.take(HeartbeatRound::None, &mut envelopes);
-        let bytes = joined(&envelopes[0]);
-        // An older node knows this kind of message, and ignores it for this shard.
-        assert_eq!(bytes[5], PROPOSE);
-        let read = open(&bytes).expect("whole");
-        assert_eq!(read, [(ShardId::LOCAL_DEFINITIONS, peer_message)]);
-        assert_eq!(relayed.open(), Ok(vec![(ShardId::DEFINITIONS, known)]));
-        for cut in 1..relayed.peer_messages.len() {
-            let peer_messages = relayed.peer_messages.slice(..cut);
-            let cut = Relayed {
-                peer_messages,
-                ..relayed.clone()
-            };
-            assert!(cut.open().is_err());
-        }
+    fn free_space_of_a_joining_node_of_the_previous_release_is_skipped() {
+        let mut bytes = vec![VERSION, 13, 0, 0, 0, FREE_SPACE];
+        bytes.resize(bytes.len() + 12, 0);
+        assert_eq!(open(&bytes.into()), Ok(Vec::new()));
     }
 
     fn shared() -> impl Iterator<Item = PeerMessage> {

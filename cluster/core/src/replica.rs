@@ -66,10 +66,6 @@ pub(crate) struct StepResources<'a, E> {
     pub(crate) busy_shards: usize,
     /// The number of queues that bulk work may visit ([`Pacing::queues`]).
     pub(crate) bulk_queues: usize,
-    /// The maximum number of effects in one message to another node.
-    pub(crate) effects_per_message: usize,
-    /// Whether one message to a leader may contain several inputs.
-    pub(crate) packs_inputs: bool,
     pub(crate) limits: &'a Limits,
     /// The limit on the machine's proposals while the disk is full ([`Context::allowance`]).
     pub(crate) allowance: Option<Allowance>,
@@ -106,8 +102,6 @@ pub(crate) struct Replica<M: Machine, T> {
     last_own_entry: Index,
     paced: PacedBatches<T>,
     batch_references: BatchReferences,
-    /// Whether all nodes can restore the batches and bodies that this replica omits as a leader.
-    pub(crate) sends_references: bool,
     /// The channel from this node's sessions to the current leader.
     client: LocalClient<M>,
     /// The channels to other nodes' sessions, while this replica leads.
@@ -178,7 +172,6 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             last_own_entry: Index(0),
             paced: PacedBatches::new(),
             batch_references: BatchReferences::default(),
-            sends_references: false,
             remote_clients: RemoteClients::default(),
             tickets: VecDeque::new(),
             appended: VecDeque::new(),

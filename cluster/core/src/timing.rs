@@ -70,16 +70,6 @@ const _: () = assert!(
     LINK_SILENCE_MILLIS + 2 * IDLE_HEARTBEAT_MILLIS + NODE_LEASE_RENEW_MILLIS < NODE_LEASE_MILLIS,
     "a relay is found before a node's leases expire"
 );
-/// Before cluster version 5, a relay for rows is tried after this time without a direct message.
-pub const RELAY_AFTER_SILENCE_MILLIS: u64 = 1_600;
-const _: () = assert!(
-    RELAY_AFTER_SILENCE_MILLIS > 3 * KEEPALIVE_MILLIS,
-    "two keepalives may be late"
-);
-const _: () = assert!(RELAY_AFTER_SILENCE_MILLIS < DECLARE_DOWN_MILLIS);
-/// How long a relay counts as working after a message has arrived through it.
-pub const RELAY_VALID_MILLIS: u64 = 1_300;
-const _: () = assert!(RELAY_VALID_MILLIS > 2 * KEEPALIVE_MILLIS);
 
 /// How long a node may route with definitions that it knew to be current (rule 10).
 pub const STALENESS_MILLIS_MAX: u64 = 1_000;
@@ -87,11 +77,3 @@ pub const STALENESS_MILLIS_MAX: u64 = 1_000;
 /// drift.
 pub const LEASE_EXPIRY_WAIT_MILLIS: u64 = STALENESS_MILLIS_MAX + 50;
 const _: () = assert!(LEASE_EXPIRY_WAIT_MILLIS > STALENESS_MILLIS_MAX + DRIFT_MILLIS);
-/// If the leader of shard 0 grants no lease for this long, a relay to it is tried. That leaves
-/// enough time before the lease expires.
-pub const LEASE_RESPONSE_MILLIS: u64 = 450;
-/// Replaces [`LEASE_RESPONSE_MILLIS`] on an idle node, whose heartbeats are less frequent.
-pub const IDLE_LEASE_RESPONSE_MILLIS: u64 = 900;
-const _: () = assert!(LEASE_RESPONSE_MILLIS >= 3 * HEARTBEAT_MILLIS);
-const _: () = assert!(IDLE_LEASE_RESPONSE_MILLIS >= 3 * IDLE_HEARTBEAT_MILLIS);
-const _: () = assert!(LEASE_RESPONSE_MILLIS + 3 * HEARTBEAT_MILLIS < STALENESS_MILLIS_MAX);

@@ -151,7 +151,9 @@ impl Group {
             lease_given_up: None,
             fitness: Fitness::Fit,
             resigned_in: None,
-            turn_offset: 0,
+            turn_offset: settings
+                .campaign_key
+                .map_or(0, |key| splitmix(key.into()) >> 32),
             ends: [0; PROMPT_TICKS + 2],
             outpaced: 0,
             stuck: (0, 0),
@@ -276,10 +278,6 @@ impl Group {
         if fitness < Fitness::PoorlyLinked {
             self.resigned_in = None;
         }
-    }
-
-    pub(super) fn shuffle_campaign_order(&mut self, key: u32) {
-        self.turn_offset = splitmix(key.into()) >> 32;
     }
 
     fn step_down(&mut self) {

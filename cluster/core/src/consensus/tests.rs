@@ -21,6 +21,7 @@ fn start(replica: u64, voters: &[u64]) -> Start {
         applied: (Index(0), Term(0)),
         entries: Vec::new(),
         settings: Settings {
+            campaign_key: None,
             seed: replica,
             broadcasts_commits: true,
             append_bytes_max: None,
@@ -184,10 +185,14 @@ struct Three {
 
 impl Three {
     fn elected(broadcasts_commits: bool) -> Self {
+        Self::elected_with(|settings| settings.broadcasts_commits = broadcasts_commits)
+    }
+
+    fn elected_with(change: impl Fn(&mut Settings)) -> Self {
         let ids = [1, 2, 3];
         let replica = |id| {
             let mut start = start(id, &ids);
-            start.settings.broadcasts_commits = broadcasts_commits;
+            change(&mut start.settings);
             (ReplicaId(id), Consensus::new(start).expect("valid"))
         };
         let mut three = Self {
@@ -283,12 +288,8 @@ fn elect_successor(unfit: ReplicaId, lacks: Option<ReplicaId>) -> ReplicaId {
 #[test]
 fn shards_of_a_failed_leader_elect_different_successors() {
     let successor = |key| {
-        let mut three = Three::elected(true);
+        let mut three = Three::elected_with(|settings| settings.campaign_key = Some(key));
         three.replicas.remove(&three.leader);
-        three
-            .replicas
-            .values_mut()
-            .for_each(|it| it.shuffle_campaign_order(key));
         three.ticks(ELECTION_TICKS as usize + 2);
         let mut leaders = three
             .replicas

@@ -340,8 +340,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     /// The leader of shard 0, if it is another node and is reachable directly or through a relay.
     fn reachable_definitions_leader(&self) -> Option<NodeId> {
         let (_, leader) = self.rows[DEFINITIONS].leader()?;
-        let has_relay = || self.store.mail.relays.contains_key(&leader);
-        (self.peers.is_connected(leader) || has_relay()).then_some(leader)
+        self.peers.is_connected(leader).then_some(leader)
     }
 
     /// Asks the leader immediately which nodes may still lack this version, because a response

@@ -15,7 +15,7 @@ use crate::consensus::Consensus;
 use crate::ids::{Instant, NodeId, ReplicaId, ShardId};
 use crate::log::ReserveUse;
 use crate::machine::Machine;
-use crate::members::{self, DISK_REPORTS_SINCE};
+use crate::members;
 use crate::peer_message::{DiskReport, PeerMessage};
 
 /// How often an unchanged report is repeated, because messages between nodes can be lost.
@@ -110,18 +110,6 @@ impl Disks {
     }
 }
 
-/// Converts the report of a cluster before version 3, which has only the space for publishes.
-pub(super) fn from_old_report(free_space: Option<u64>, shards: u32) -> DiskReport {
-    let blocked = (1..=shards).filter(|_| free_space.is_none());
-    DiskReport {
-        free_bytes: free_space,
-        dead_letters: u64::MAX,
-        sync_micros: u64::MAX,
-        blocked: blocked.map(ShardId).collect(),
-        ..DiskReport::default()
-    }
-}
-
 impl<M: Machine, T: Copy> Lane<M, T> {
     pub(super) fn receive_disk_report(&mut self, from: NodeId, report: DiskReport, now: Instant) {
         self.peers.note_report(from, now);
@@ -156,9 +144,6 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         self.store.log.note_applied(rows.chain(queues));
         self.estimate_checkpoints();
         self.review_deferred();
-        self.store
-            .log
-            .allow_aliases(self.cluster_version() >= DISK_REPORTS_SINCE);
         self.store.log.set_free_disk(bytes);
     }
 
@@ -206,16 +191,13 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         } else {
             &[]
         };
-        // Followers are not paused in a cluster of an older version, whose nodes need space for a
-        // second copy to catch up.
-        let may_pause = !affected.is_empty() && self.cluster_version() >= DISK_REPORTS_SINCE;
         for replica in affected.iter().filter(|it| it.is_here()) {
             let (shard, consensus) = (replica.shard(), replica.consensus());
             let members = consensus.members();
             let is_current = |it| self.is_current(consensus, it);
             let lacks_space = |it: ReplicaId| self.disks.is_full(it.node());
             let full = || members.all().filter(|it| lacks_space(*it));
-            let has_spare = may_pause && members.is_quorum(|it| is_current(it) && !lacks_space(it));
+            let has_spare = members.is_quorum(|it| is_current(it) && !lacks_space(it));
             if is_full || (!has_spare && full().any(|it| members.votes(it))) {
                 blocked.insert(shard);
             }
@@ -223,28 +205,16 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             let is_spare = |it: &ReplicaId| {
                 has_spare || !members.votes(*it) || (has_majority && !is_current(*it))
             };
-            paused.extend(
-                full()
-                    .filter(|it| may_pause && is_spare(it))
-                    .map(|it| (shard, it.node())),
-            );
+            paused.extend(full().filter(is_spare).map(|it| (shard, it.node())));
         }
         (self.store.blocked, self.store.paused) = (blocked, paused);
-        let version = self.cluster_version();
-        self.disks
-            .report(&mut self.store, &self.peers, version, now);
+        self.disks.report(&mut self.store, &self.peers, now);
     }
 }
 
 impl Disks {
     /// Measures this node's disk, and sends the report if it has changed or is due.
-    fn report(
-        &mut self,
-        store: &mut SharedResources,
-        peers: &Peers,
-        cluster_version: u32,
-        now: Instant,
-    ) {
+    fn report(&mut self, store: &mut SharedResources, peers: &Peers, now: Instant) {
         let (log, before) = (&store.log, &self.own);
         let (free_space, sync_micros) = (log.space_for_publishes(), log.typical_sync_micros(now));
         let reserve = |purpose| free_space.map_or_else(|| log.reserve_for(purpose), |_| 0);
@@ -261,10 +231,7 @@ impl Disks {
             essentials(&report) != essentials(before) || report.blocked != before.blocked;
         if has_changed || self.report_at <= now {
             self.report_at = now.plus_millis(REPORT_MILLIS);
-            let message = match cluster_version >= DISK_REPORTS_SINCE {
-                true => PeerMessage::Disk(report.clone()),
-                false => PeerMessage::FreeSpace { bytes: free_space },
-            };
+            let message = PeerMessage::Disk(report.clone());
             for node in peers.connected() {
                 if has_changed || free_space.is_none() {
                     store.mail.send(*node, ShardId::DEFINITIONS, &message);

@@ -155,7 +155,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         self.dirty.insert(shard);
         let mut batch = transaction.batch();
         // A full disk admits a report, but not the other transactions of its entry.
-        if !self.commits_in_groups() || RowGap::are_all_writes_of(transaction) {
+        if RowGap::are_all_writes_of(transaction) {
             batch.forbid_merging();
         }
         self.rows[at].push(batch, wait, now)

@@ -25,7 +25,6 @@ use crate::ids::{Index, Instant, NodeId, Now, ReplicaId, ShardId, Term};
 use crate::inbox::Outputs;
 use crate::log::Relocation;
 use crate::machine::Machine;
-use crate::members::DISK_REPORTS_SINCE;
 use crate::peer_message::{PeerMessage, Transfer, TransferKind};
 use crate::rows::Rows;
 
@@ -295,9 +294,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             until: now.plus_millis(DEFERRED_MILLIS),
         };
         self.installs.deferred.insert(offer.shard, deferred);
-        if self.cluster_version() >= DISK_REPORTS_SINCE {
-            self.reply(offer, TransferKind::NoSpace);
-        }
+        self.reply(offer, TransferKind::NoSpace);
     }
 
     /// Forgets deferred installs that are no longer needed. While any remain, the log frees all the

@@ -7,7 +7,6 @@ use super::distances::Distances;
 use crate::ids::{Instant, NodeId, ShardId};
 use crate::inbox::Outputs;
 use crate::machine::Machine;
-use crate::members::DISTANCES_SINCE;
 use crate::peer_message::{PeerMessage, RENEWAL};
 use crate::replica::Replica;
 use crate::timing::{NODE_LEASE_MILLIS, NODE_LEASE_RENEW_MILLIS};
@@ -94,7 +93,6 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         }
         let known = self.row_sync.announced_version();
         self.lease_renewals.distances.retain(self.peers.connected());
-        let measures = self.cluster_version() >= DISTANCES_SINCE;
         let all = self.queues.iter();
         let used: Vec<&Replica<M, T>> = all.filter(|it| it.has_holders()).collect();
         for node in self.peers.connected() {
@@ -102,7 +100,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             if used.iter().any(|it| it.has_claim_with(*node))
                 || hosts.any(|it| it.has_claim_with(*node) && it.has_holders())
                 || self.clock.is_uncertain(*node)
-                || (measures && self.lease_renewals.distances.needs_sample(*node))
+                || self.lease_renewals.distances.needs_sample(*node)
             {
                 let stamp = now.0 | RENEWAL;
                 let renewal = PeerMessage::LeaseRequest { stamp, known };

@@ -9,7 +9,6 @@ use crate::consensus::{Consensus, Fitness};
 use crate::ids::{NodeId, Now, ShardId};
 use crate::inbox::Outputs;
 use crate::machine::Machine;
-use crate::members::STEADINESS_SINCE;
 use crate::replica::Replica;
 
 /// How far a lane has come between its start and the end of its shutdown.
@@ -103,9 +102,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             Some(at) => Some(self.rows[at].consensus()),
             None => queue_at(shard, &self.options).map(|at| self.queues[at].consensus()),
         };
-        consensus.is_some_and(|it| it.leader_term().is_some())
-            && self.cluster_version() >= STEADINESS_SINCE
-            && !self.steadiness.is_stopping(from)
+        consensus.is_some_and(|it| it.leader_term().is_some()) && !self.steadiness.is_stopping(from)
     }
 
     /// Takes the next step of the shutdown. Returns true if another step should follow immediately.

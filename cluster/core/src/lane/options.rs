@@ -71,6 +71,7 @@ impl Options {
         let is_definitions = shard == ShardId::DEFINITIONS;
         consensus::Settings {
             seed: self.seed.wrapping_add(u64::from(shard.0)),
+            campaign_key: (!shard.is_rows()).then_some(shard.0),
             broadcasts_commits: is_definitions,
             append_bytes_max: is_definitions.then_some(self.limits.definitions_append_bytes as u64),
         }

@@ -7,7 +7,6 @@ use super::{DEFINITIONS, Lane};
 use crate::broken;
 use crate::ids::{Instant, NodeId, ShardId};
 use crate::machine::Machine;
-use crate::members::RELAYS_SINCE;
 use crate::timing::DECLARE_DOWN_MILLIS;
 
 /// How long the disk and clock reports of an unconnected node are kept. A live node repeats them
@@ -117,25 +116,15 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         self.apply_route_changes(now);
     }
 
-    /// Watches the routes to the other members of shard 0, with the cluster version's protocol.
+    /// Watches the routes to the other members of shard 0.
     pub(super) fn tick_routes(&mut self, now: Instant) {
-        if !self.routes.is_enabled()
-            && self.cluster_version() >= RELAYS_SINCE
-            && !broken!("no_relay")
-        {
-            self.routes.enable();
-        }
         let members = self.rows[DEFINITIONS].consensus().members().nodes();
         let others = Vec::from_iter(members.filter(|node| *node != self.options.node));
         self.routes.tick(&others, now);
-        match self.routes.is_enabled() {
-            true => self.tick_relays(&[], now),
-            false => self.tick_relays(&others, now),
-        }
     }
 
     pub(super) fn review_routes(&mut self, now: Instant) {
-        if !self.routes.needs_review() || self.lifecycle.is_stopped() {
+        if !self.routes.needs_review() || self.lifecycle.is_stopped() || broken!("no_relay") {
             return;
         }
         if self.routes.review(now) {
@@ -213,10 +202,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         self.peers.disconnect(node, now);
         self.forget_reports(node);
         self.forget_messages_in_flight(node);
-        let relay = self.store.mail.relays.get(&node);
-        if relay.is_none_or(|route| !route.is_working) {
-            self.row_sync.disconnected(node);
-        }
+        self.row_sync.disconnected(node);
     }
 }
 

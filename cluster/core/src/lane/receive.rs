@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::repair::is_repair;
 use super::routes::{Arrival, Delivery};
 use super::run::transaction_result;
-use super::{Lane, disks, queue_at, rows_at};
+use super::{Lane, queue_at, rows_at};
 use crate::ids::{Incarnation, Instant, NodeId, Now, ShardId, Term};
 use crate::inbox::Outputs;
 use crate::machine::Machine;
@@ -47,7 +47,6 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     ) {
         let from = delivery.from;
         self.row_sync.note_message(from, now.mono);
-        self.relays.note_direct_message(from, now.mono);
         let mut messages = match peer_message::open_envelope(&delivery.envelope) {
             Ok(messages) => messages,
             Err(malformed) => {
@@ -66,14 +65,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             {
                 self.queues[at].restore_append(append);
             }
-            if matches!(message, PeerMessage::DefinitionsLease { .. })
-                && shard == ShardId::DEFINITIONS
-            {
-                self.relays.note_direct_lease(from, now.mono);
-            }
-            if let PeerMessage::Relayed(relayed) = message {
-                self.receive_relayed((from, at), relayed, now, outputs);
-            } else if shard == ShardId::LOCAL_DEFINITIONS {
+            if shard == ShardId::LOCAL_DEFINITIONS {
                 self.receive_node_message((from, at), message, now, outputs);
             } else if let Some(host) = self.remote_host(shard) {
                 if host == from {
@@ -114,10 +106,6 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                     self.receive_transfer_request(from, shard, transfer, now.mono);
                 }
                 return;
-            }
-            PeerMessage::FreeSpace { bytes } => {
-                let report = disks::from_old_report(bytes, self.options.shards);
-                return self.receive_disk_report(from, report, now.mono);
             }
             PeerMessage::Disk(report) => return self.receive_disk_report(from, report, now.mono),
             PeerMessage::LeaseRequest { stamp, known } => {

@@ -23,7 +23,6 @@ use super::leases::LeaseRenewals;
 use super::lifecycle::Lifecycle;
 use super::peers::Peers;
 use super::reconcile::Reconciler;
-use super::relay::Relays;
 use super::remote_queues::RemoteQueues;
 use super::remove_replica::ReplicaRemovals;
 use super::repair::Repairs;
@@ -155,7 +154,6 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             heartbeats: Heartbeats::default(),
             peers: Peers::default(),
             routes: Routes::new(options.node, options.incarnation),
-            relays: Relays::default(),
             clock: WallClock::default(),
             lease_renewals: LeaseRenewals::default(),
             disks: Disks::default(),

@@ -399,7 +399,6 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             | PeerMessage::CommitOffer(_)
             | PeerMessage::Propose { .. }
             | PeerMessage::Transfer(_)
-            | PeerMessage::FreeSpace { .. }
             | PeerMessage::Disk(_)
             | PeerMessage::Steadiness(_)
             | PeerMessage::Rows(_)
@@ -407,8 +406,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             | PeerMessage::Keepalive { .. }
             | PeerMessage::LeaseRequest { .. }
             | PeerMessage::DefinitionsLease { .. }
-            | PeerMessage::Post { .. }
-            | PeerMessage::Relayed(_) => {}
+            | PeerMessage::Post { .. } => {}
         }
     }
 

@@ -59,8 +59,6 @@ pub(super) struct Routes {
     me: NodeId,
     /// The stamp of the newest route to any peer.
     stamp: Stamp,
-    /// All nodes can read packets with headers.
-    is_enabled: bool,
     needs_review: bool,
     peers: BTreeMap<NodeId, Peer>,
     changes: Vec<(NodeId, RouteChange)>,
@@ -95,7 +93,6 @@ impl Routes {
                 incarnation,
                 epoch: 0,
             },
-            is_enabled: false,
             needs_review: false,
             peers: BTreeMap::new(),
             changes: Vec::new(),
@@ -103,14 +100,6 @@ impl Routes {
             outbox: Vec::new(),
             lost_posts: 0,
         }
-    }
-
-    pub(super) fn enable(&mut self) {
-        self.is_enabled = true;
-    }
-
-    pub(super) fn is_enabled(&self) -> bool {
-        self.is_enabled
     }
 
     pub(super) fn relays(&self) -> BTreeMap<NodeId, NodeId> {
@@ -132,8 +121,7 @@ impl Routes {
 
     /// Whether the direct link to `node` is in use, and has just lost packets.
     pub(super) fn loses_packets(&self, node: NodeId, now: Instant) -> bool {
-        // Only a packet with a header ends a retransmission.
-        let peer = self.peers.get(&node).filter(|_| self.is_enabled);
+        let peer = self.peers.get(&node);
         peer.is_some_and(|Peer { path, .. }| {
             path.via.is_none() && (path.has_retransmitted || path.is_lossy(now))
         })
@@ -176,9 +164,6 @@ impl Routes {
             (None, false) => self.changes.push((node, RouteChange::Disconnected)),
             (Some(_), _) => {}
         }
-        if !self.is_enabled {
-            return;
-        }
         self.needs_review = true;
         for other in self.nodes_where(|_| true) {
             if other != node {
@@ -194,7 +179,7 @@ impl Routes {
 
     pub(super) fn note_stall(&mut self, node: NodeId, now: Instant) {
         self.peer(node).path.stalled_at = Some(now);
-        self.needs_review = self.is_enabled;
+        self.needs_review = true;
     }
 
     /// Stops using `relay` for `node`, until a new probe has passed through it.
@@ -236,7 +221,7 @@ impl Routes {
         for node in members {
             self.peer(*node);
         }
-        self.needs_review = self.is_enabled;
+        self.needs_review = true;
     }
 
     #[inline]
@@ -310,9 +295,6 @@ impl Routes {
         mail: &mut Vec<Envelope>,
         first: usize,
     ) {
-        if !self.is_enabled {
-            return;
-        }
         if round == HeartbeatRound::Full {
             self.send_post_reports();
             // A peer suspects a link that carries nothing in a full round.
@@ -348,8 +330,6 @@ impl Routes {
         bytes: &Bytes,
         now: Instant,
     ) -> Option<Delivery> {
-        // A header proves the cluster's version to a node whose definitions are behind.
-        self.is_enabled |= !matches!(packet.content, Content::Envelope(None, _));
         let delivery = match packet.ends {
             None => self.accept(arrival.from, arrival, packet.content, now),
             Some((from, to)) if from == to => None,

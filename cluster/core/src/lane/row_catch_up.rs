@@ -15,7 +15,7 @@ use super::{DEFINITIONS, Lane};
 use crate::broken;
 use crate::ids::{Instant, NodeId, Now, ShardId};
 use crate::machine::Machine;
-use crate::members::{self, ROW_GAPS_SINCE};
+use crate::members;
 use crate::rows::{Change, RowGap, Transaction, Version, WaitFor, Write};
 use crate::timing::{IDLE_HEARTBEAT_MILLIS, KEEPALIVE_MILLIS};
 
@@ -86,7 +86,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     }
 
     pub(super) fn begin_row_catch_up(&mut self, now: Instant) {
-        if self.cluster_version() < ROW_GAPS_SINCE || broken!("no_row_catch_up") {
+        if broken!("no_row_catch_up") {
             return;
         }
         let me = self.options.node;

@@ -21,7 +21,6 @@ use crate::consensus::Members;
 use crate::ids::{Incarnation, Instant, NodeId, Now, Seq, ShardId};
 use crate::inbox::Outputs;
 use crate::machine::Machine;
-use crate::members::GROUP_COMMIT_SINCE;
 use crate::peer_message::{Mail, PeerMessage, RowChunk};
 use crate::rows::{Change, Committed, Propagated, Rows, Version};
 use crate::timing::KEEPALIVE_MILLIS;
@@ -356,10 +355,6 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         }
     }
 
-    pub(super) fn commits_in_groups(&self) -> bool {
-        self.cluster_version() >= GROUP_COMMIT_SINCE
-    }
-
     /// Sends this step's changes to other nodes, and releases the responses and fetches that no
     /// longer need to wait.
     pub(super) fn sync_rows(&mut self, now: Now, outputs: &mut Outputs<M::Effect, T>) {
@@ -376,9 +371,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         self.row_sync.announced_version = version;
         let senders = std::mem::take(&mut self.rows[DEFINITIONS].applied_senders);
         if is_new || !senders.is_empty() {
-            // An older node waits for its own newest version, whichever node has caused it.
-            let all_wait = !self.commits_in_groups();
-            let waits = |node| all_wait || senders.contains(&node);
+            let waits = |node| senders.contains(&node);
             let (keepalive, mail) = (self.keepalive(), &mut self.store.mail);
             self.row_sync.report_version(&keepalive, waits, mail);
         }
@@ -476,10 +469,8 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             | PeerMessage::Closed { .. }
             | PeerMessage::Leader { .. }
             | PeerMessage::Transfer(_)
-            | PeerMessage::FreeSpace { .. }
             | PeerMessage::Disk(_)
-            | PeerMessage::Client { .. }
-            | PeerMessage::Relayed(_) => {}
+            | PeerMessage::Client { .. } => {}
         }
     }
 
@@ -515,19 +506,6 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         self.store
             .mail
             .send(node, ShardId::LOCAL_DEFINITIONS, &keepalive);
-    }
-
-    /// Continues a feed on a new path. Chunks on the previous path may have been lost.
-    pub(super) fn resume_row_feed(&mut self, node: NodeId, now: Instant) {
-        let (row_sync, mail) = (&mut self.row_sync, &mut self.store.mail);
-        if let Some(peer) = row_sync.peers.get_mut(&node) {
-            peer.feed
-                .resend(row_sync.incarnation, now, sender_to(node, mail));
-            return;
-        }
-        self.start_row_feed(node, now);
-        // The time of the node's last direct message is reset, because none has arrived.
-        self.row_sync.note_message(node, Instant(0));
     }
 
     /// Sends this node's unlogged rows again under a new incarnation, after it was fenced.

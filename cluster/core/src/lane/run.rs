@@ -184,7 +184,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             if !is_deferred {
                 replica.send_inputs(known, &mut resources);
             }
-            replica.send_offers(store.offers_commits, &mut store.mail, now.mono);
+            replica.send_offers(&mut store.mail, now.mono);
             replica.commit_for_arrivals();
             let done = &mut outputs.outcomes;
             let mut out = ShardOutputs {

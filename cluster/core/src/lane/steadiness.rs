@@ -20,7 +20,6 @@ use super::{DEFINITIONS, Lane};
 use crate::consensus::Members;
 use crate::ids::{Incarnation, Instant, NodeId, ReplicaId, ShardId};
 use crate::machine::Machine;
-use crate::members::STEADINESS_SINCE;
 use crate::peer_message::{Observation, PeerMessage, SteadinessReport};
 use crate::status::{Failures, PeerStatus};
 use crate::timing::{IDLE_HEARTBEAT_MILLIS, KEEPALIVE_MILLIS};
@@ -225,7 +224,7 @@ impl Steadiness {
 
 impl<M: Machine, T: Copy> Lane<M, T> {
     pub(super) fn tick_steadiness(&mut self, now: Instant) {
-        if self.steadiness.tick(now) && self.cluster_version() >= STEADINESS_SINCE {
+        if self.steadiness.tick(now) {
             for node in self.routes.failed_links(now) {
                 self.steadiness.note_failed_link(node);
             }
@@ -248,13 +247,11 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     /// Tells the other nodes that the end of this process is not a crash.
     pub(super) fn announce_stop(&mut self) {
         self.steadiness.own.is_stopping = true;
-        if self.cluster_version() >= STEADINESS_SINCE {
-            let report = PeerMessage::Steadiness(self.steadiness.own.clone());
-            for node in self.peers.connected() {
-                self.store
-                    .mail
-                    .send(*node, ShardId::LOCAL_DEFINITIONS, &report);
-            }
+        let report = PeerMessage::Steadiness(self.steadiness.own.clone());
+        for node in self.peers.connected() {
+            self.store
+                .mail
+                .send(*node, ShardId::LOCAL_DEFINITIONS, &report);
         }
     }
 

@@ -30,13 +30,7 @@ pub(super) struct SharedResources {
     /// The number of holders for which this step may still build claims.
     pub(super) claim_budget: usize,
     pub(super) chunks: ChunkWindow,
-    /// Whether all nodes can read commit offers.
-    pub(super) offers_commits: bool,
     append_groups: AppendGroups,
-    /// Whether all nodes can read several effects from one message.
-    pub(super) packs_effects: bool,
-    /// Whether all nodes can read several inputs from one message.
-    pub(super) packs_inputs: bool,
     /// The messages that go to other nodes at the end of the step.
     pub(super) mail: Mail,
     /// The version of the definitions at the start of this step. The driver has already submitted
@@ -69,10 +63,7 @@ impl SharedResources {
             applying: ApplyBudget::default(),
             claim_budget: 0,
             chunks: ChunkWindow::default(),
-            offers_commits: false,
             append_groups: AppendGroups::default(),
-            packs_effects: false,
-            packs_inputs: false,
             mail: Mail::default(),
             definitions_version: Version(0),
             busy: BTreeSet::new(),
@@ -112,12 +103,6 @@ impl SharedResources {
                 .limits
                 .step_queues
                 .div_ceil(busy_shards.min(BULK_SHARES_MAX)),
-            effects_per_message: if self.packs_effects {
-                self.limits.channel_window_items
-            } else {
-                1
-            },
-            packs_inputs: self.packs_inputs,
             allowance,
             checkpoint: writer.map(|writer| writer as &mut dyn CheckpointWriter),
         }

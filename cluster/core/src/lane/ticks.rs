@@ -14,10 +14,6 @@ use crate::consensus::Fitness;
 use crate::ids::{Instant, Now};
 use crate::inbox::Outputs;
 use crate::machine::Machine;
-use crate::members::{
-    COMMIT_OFFERS_SINCE, PACKED_EFFECTS_SINCE, PACKED_INPUTS_SINCE, REFERENCES_SINCE,
-    SHUFFLED_CAMPAIGNS_SINCE,
-};
 use crate::replica::Replica;
 use crate::timing::{IDLE_HEARTBEAT_MILLIS, TICK_MILLIS, TICK_MILLIS_MIN};
 
@@ -169,7 +165,6 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             can_wait: true,
         };
         let fitness = self.fitness(now.mono);
-        self.enable_cluster_features();
         for replica in &mut self.rows {
             let fitness = fitness.max(self.lifecycle.fitness(replica.serving_term().is_some()));
             tick.run(replica, fitness, &mut self.dirty);
@@ -217,23 +212,6 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 self.dirty.insert(replica.shard());
             }
             replica.repeat_announcement(peers.connected(), &mut self.store.mail, now.mono);
-        }
-    }
-
-    /// Runs at every tick, because the cluster version rises and replicas are replaced.
-    fn enable_cluster_features(&mut self) {
-        let version = self.cluster_version();
-        self.store.offers_commits = version >= COMMIT_OFFERS_SINCE;
-        self.store.packs_effects = version >= PACKED_EFFECTS_SINCE;
-        self.store.packs_inputs = version >= PACKED_INPUTS_SINCE;
-        for replica in &mut self.queues {
-            replica.sends_references = version >= REFERENCES_SINCE;
-        }
-
-        if version >= SHUFFLED_CAMPAIGNS_SINCE {
-            for (shard, replica) in (0..).zip(&mut self.queues) {
-                replica.consensus_mut().shuffle_campaign_order(shard);
-            }
         }
     }
 

@@ -17,7 +17,6 @@ use super::{Lane, queue_at, rows_at};
 use crate::consensus::SnapshotOf;
 use crate::ids::{Index, Instant, NodeId, ReplicaId, SegmentId, ShardId};
 use crate::machine::{Bodies, LiveRef, Machine};
-use crate::members::DISK_REPORTS_SINCE;
 use crate::peer_message::{BodyOf, PeerMessage, Transfer, TransferKind, compression};
 use crate::replica::Replica;
 
@@ -155,8 +154,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     /// Also returns this replica's applied index.
     fn next_receiver(&mut self, shard: ShardId, now: Instant) -> Option<(ReplicaId, Index)> {
         let (disks, delays) = (&self.disks, &self.transfers.delays);
-        let may_pause = (disks.any_is_full() || !delays.is_empty())
-            && self.cluster_version() >= DISK_REPORTS_SINCE;
+        let may_pause = disks.any_is_full() || !delays.is_empty();
         let (applied, consensus) =
             with_replica!(self, shard, it => (it.applied().0, it.consensus_mut()))?;
         let wants = consensus.take_snapshot_wants();
@@ -429,12 +427,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         }) = self.transfers.active.get(&shard)
         {
             let (to, index) = (*to, *index);
-            let is_packed = self.cluster_version() >= DISK_REPORTS_SINCE;
-            let bytes = if is_packed {
-                compression::pack(&bytes)
-            } else {
-                bytes
-            };
+            let bytes = compression::pack(&bytes);
             self.send_to_receiver(
                 shard,
                 to,
@@ -442,7 +435,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 TransferKind::Chunk {
                     offset,
                     bytes,
-                    is_packed,
+                    is_packed: true,
                 },
             );
         }

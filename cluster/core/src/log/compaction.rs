@@ -52,8 +52,6 @@ pub(super) struct Copies {
     fresh: Vec<BodyLocation>,
     /// Segments or entries may have become sparse since the last check.
     pub(super) needs_check: bool,
-    /// See [`Log::allow_aliases`].
-    uses_aliases: bool,
 }
 
 impl Copies {
@@ -248,12 +246,6 @@ impl Log {
         }
     }
 
-    /// Sets whether compaction may write aliases. Allow that only once the node cannot return to a
-    /// version that does not know them.
-    pub fn allow_aliases(&mut self, is_allowed: bool) {
-        self.copies.uses_aliases = is_allowed;
-    }
-
     /// Lets compaction try all segments again after an install. It could not find the new state's
     /// references before.
     pub fn reconsider_copies(&mut self) {
@@ -270,7 +262,7 @@ impl Log {
     }
 
     fn choose_to_measure(&mut self) -> Option<Victim> {
-        if !self.copies.uses_aliases || !self.is_short_of_space() {
+        if !self.is_short_of_space() {
             return None;
         }
         let segment = self.store.segments.unmeasured().map(SegmentId);
@@ -406,9 +398,7 @@ impl Log {
             victim.refs.pop_front();
             let alias = self.append_alias(victim, copy);
             let to = alias.unwrap_or_else(|| self.adopt(copy.shard, copy.key, copy.id, &bytes));
-            if self.copies.uses_aliases {
-                victim.copied.insert((copy.place.offset, copy.len), to);
-            }
+            victim.copied.insert((copy.place.offset, copy.len), to);
             let relocation = Relocation {
                 shard: copy.shard,
                 key: copy.key,

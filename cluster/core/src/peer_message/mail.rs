@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use bytes::{BufMut, Bytes};
 
-use super::{ENVELOPE_BYTES_MAX, NOT_URGENT, PeerMessage, RENEWAL, Relayed, TrafficClass, VERSION};
+use super::{ENVELOPE_BYTES_MAX, NOT_URGENT, PeerMessage, TrafficClass, VERSION};
 use crate::ids::{NodeId, ShardId};
 use crate::send_buffer::SendBuffer;
 
@@ -62,27 +62,9 @@ impl Waiting {
     }
 }
 
-/// The relay for messages about rows to a node whose link is broken in at least one direction.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct RelayRoute {
-    /// The sender, which is this node.
-    pub from: NodeId,
-    /// The node that forwards the messages to their receiver.
-    pub via: NodeId,
-    /// Whether the receiver should respond through the relay too.
-    pub is_wanted: bool,
-    /// The link is up, and the receiver has not asked for a relay, so appends can take the link.
-    pub has_direct_link: bool,
-    /// A message has arrived through this relay. Until then, only probes and their responses use
-    /// it. These always take the direct link too, so that its recovery is noticed.
-    pub is_working: bool,
-}
-
 /// The outgoing messages of a lane's step, grouped by node and traffic class.
 #[derive(Debug, Default)]
 pub struct Mail {
-    /// The relay to each node that needs one. It is empty while all links work.
-    pub(crate) relays: BTreeMap<NodeId, RelayRoute>,
     open: BTreeMap<(NodeId, TrafficClass), SendBuffer>,
     /// Messages that leave with the next envelope on the control connection, or with a round of
     /// heartbeats.
@@ -99,9 +81,6 @@ pub struct Mail {
 impl Mail {
     /// Queues a message for the end of this step.
     pub fn send(&mut self, to: NodeId, shard: ShardId, peer_message: &PeerMessage) {
-        if shard.is_rows() && self.try_relay(to, shard, peer_message) {
-            return;
-        }
         let class = peer_message.class();
         if class == TrafficClass::Data && !self.urgent_data.contains(&to) {
             self.urgent_data.push(to);
@@ -126,41 +105,6 @@ impl Mail {
             peer_message.encode(shard, &mut body, parts);
         });
         self.body = body;
-    }
-
-    /// Sends a message through the relay, if there is one. Returns true if it need not also be sent
-    /// directly.
-    fn try_relay(&mut self, to: NodeId, shard: ShardId, peer_message: &PeerMessage) -> bool {
-        let Some(&relay_route) = self.relays.get(&to) else {
-            return false;
-        };
-        let (is_probe, is_direct) = match peer_message {
-            // Lease renewals must test the direct link. Posts and forwarded messages must arrive at
-            // most once and in order.
-            PeerMessage::LeaseRequest { stamp, .. }
-            | PeerMessage::DefinitionsLease { stamp, .. } => {
-                (true, shard != ShardId::DEFINITIONS && stamp & RENEWAL != 0)
-            }
-            PeerMessage::Relayed(_) | PeerMessage::Post { .. } => (false, true),
-            PeerMessage::Keepalive { .. } => (true, false),
-            PeerMessage::Raft(it) => (false, relay_route.has_direct_link && !it.is_urgent()),
-            _ => (false, false),
-        };
-        // Heartbeats and votes take both paths, because the relay can fail unnoticed while the link
-        // recovers. Appends take one: a leader that is only slow must not double its output.
-        let both = is_probe || matches!(peer_message, PeerMessage::Raft(it) if it.is_urgent());
-        if is_direct || !(relay_route.is_working || is_probe) {
-            return false;
-        }
-        let relayed = Relayed::new(
-            (relay_route.from, to),
-            relay_route.is_wanted,
-            shard,
-            peer_message,
-        );
-        let relayed = PeerMessage::Relayed(relayed);
-        self.send(relay_route.via, ShardId::LOCAL_DEFINITIONS, &relayed);
-        !both
     }
 
     fn add(&mut self, to: NodeId, class: TrafficClass, put: impl FnOnce(&mut SendBuffer)) {
@@ -201,8 +145,7 @@ impl Mail {
     fn wait(&mut self, to: NodeId, shard: ShardId, peer_message: &PeerMessage, is_due: bool) {
         debug_assert_eq!(peer_message.class(), TrafficClass::Control);
         let open = self.open.get(&(to, TrafficClass::Control));
-        let has_relay = shard.is_rows() && self.relays.contains_key(&to);
-        if has_relay || open.is_some_and(|parts| !parts.is_empty()) {
+        if open.is_some_and(|parts| !parts.is_empty()) {
             self.send(to, shard, peer_message);
             return;
         }
@@ -259,35 +202,7 @@ mod tests {
     use super::super::tests::{joined, propose};
     use super::super::{can_wait, open};
     use super::*;
-    use crate::consensus::Message;
     use crate::ids::Term;
-
-    #[test]
-    fn append_takes_one_path_and_heartbeat_takes_both_while_a_relay_is_in_use() {
-        let (to, via) = (NodeId(2), NodeId(3));
-        for (message, is_heard, is_working, expected) in [
-            (Message::empty_append(), true, true, vec![to]),
-            (Message::empty_append(), false, true, vec![via]),
-            (Message::empty_append(), false, false, vec![to]),
-            (Message::heartbeat(), true, true, vec![to, via]),
-            (Message::heartbeat(), false, true, vec![to, via]),
-        ] {
-            let route = RelayRoute {
-                from: NodeId(1),
-                via,
-                is_wanted: true,
-                has_direct_link: is_heard,
-                is_working,
-            };
-            let mut mail = Mail::default();
-            mail.relays.insert(to, route);
-            mail.send(to, ShardId::DEFINITIONS, &PeerMessage::Raft(message));
-            let mut envelopes = Vec::new();
-            mail.take(HeartbeatRound::None, &mut envelopes);
-            let receivers: Vec<_> = envelopes.iter().map(|it| it.to).collect();
-            assert_eq!(receivers, expected, "{route:?}");
-        }
-    }
 
     #[test]
     fn non_urgent_messages_leave_with_an_urgent_one_or_with_a_heartbeat() {

@@ -1,4 +1,4 @@
-//! The headers that let an envelope take another route than the direct link (cluster version 5).
+//! The headers that let an envelope take another route than the direct link.
 //!
 //! The first byte selects the layout. All words are little-endian u64.
 //!

@@ -146,8 +146,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
     /// Records that a follower has the data of the newest entry, unless this leader has changed,
     /// refused or deferred the follower's batch.
     pub(super) fn note_forwarded(&mut self, from: NodeId, data: &Bytes) {
-        if self.sends_references
-            && data.len() >= ENTRY_BYTES_MIN
+        if data.len() >= ENTRY_BYTES_MIN
             && self.consensus.members().on(from).is_some()
             && let Some(entry) = self.consensus.entry(self.consensus.last().0)
             && std::ptr::eq(&entry.data[..], &data[..])

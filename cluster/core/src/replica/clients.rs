@@ -363,13 +363,10 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             return;
         }
         // The window can be exceeded by one item, so an item is only a part of it.
-        let capacity = match resources.packs_inputs {
-            true => resources
-                .limits
-                .channel_window_items
-                .div_ceil(LISTS_PER_WINDOW),
-            false => 1,
-        };
+        let capacity = resources
+            .limits
+            .channel_window_items
+            .div_ceil(LISTS_PER_WINDOW);
         let client = &mut self.client;
         while inputs.len() > 0 {
             client.last.0 += 1;
@@ -385,7 +382,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             let numbered = client.sender.push(parts, count);
             debug_assert_eq!(numbered, client.last, "the channel numbers items alike");
         }
-        client.reports_inputs |= resources.packs_inputs && client.sessions.has_in_flight();
+        client.reports_inputs |= client.sessions.has_in_flight();
     }
 
     pub(super) fn send_client_message(
@@ -633,7 +630,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         }
         // The sort is stable, so the effects for each node keep their order.
         resources.effects.sort_by_key(node_of);
-        let per_message = resources.effects_per_message;
+        let per_message = resources.limits.channel_window_items;
         let now = resources.now.mono;
         for group in resources
             .effects

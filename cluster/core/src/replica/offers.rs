@@ -126,7 +126,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
     }
 
     /// Offers the entries that this leader has synced. The waiting reads must be handled first.
-    pub(crate) fn send_offers(&mut self, is_enabled: bool, mail: &mut Mail, now: Instant) {
+    pub(crate) fn send_offers(&mut self, mail: &mut Mail, now: Instant) {
         let offers = &mut self.remote_clients.offers;
         // A new leadership resets the offers, and would forget an offer that was made before.
         if offers.unsynced.is_empty() || self.serving_term != self.consensus.leader_term() {
@@ -135,8 +135,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         offers.paused.retain(|_, until| now < *until);
         let synced = self.consensus.synced();
         while let Some((index, to)) = self.remote_clients.offers.take_due(synced) {
-            if is_enabled
-                && let Some(offer) = self.consensus.commit_offer(to, index)
+            if let Some(offer) = self.consensus.commit_offer(to, index)
                 && !self.is_offer_paused(index)
             {
                 self.remote_clients.offers.record(offer);

@@ -334,11 +334,9 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             | PeerMessage::Keepalive { .. }
             | PeerMessage::LeaseRequest { .. }
             | PeerMessage::DefinitionsLease { .. }
-            | PeerMessage::FreeSpace { .. }
             | PeerMessage::Disk(_)
             | PeerMessage::Steadiness(_)
-            | PeerMessage::Post { .. }
-            | PeerMessage::Relayed(_) => {}
+            | PeerMessage::Post { .. } => {}
             PeerMessage::Leader { node, term } => {
                 self.newest_leader = self.newest_leader.max(Some((term, node)));
                 self.on_leader_announced((term, node));

@@ -403,7 +403,7 @@ where
 
     pub(crate) fn is_unreachable(&self, node: NodeId) -> bool {
         let now = self.clock.mono();
-        self.inspect(|lane| lane.is_unreachable(node, now))
+        self.inspect(|lane| lane.is_down(node, now))
     }
 
     pub(crate) fn incarnation_of(&self, node: NodeId) -> Option<Incarnation> {

@@ -147,7 +147,7 @@ impl Node {
             self.gone.forget();
             return;
         }
-        let is_gone = |node| self.lane.is_unreachable(node, now);
+        let is_gone = |node| self.lane.is_down(node, now);
         let over = self.gone.check(&self.topology, now, after_millis, is_gone);
         for transaction in over.into_iter().flat_map(|(_, transactions)| transactions) {
             self.transact(transaction);

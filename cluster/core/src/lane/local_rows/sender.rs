@@ -149,17 +149,6 @@ impl RowSender {
         }
     }
 
-    /// Resends the chunks in flight.
-    pub(crate) fn resend(
-        &mut self,
-        incarnation: Incarnation,
-        now: Instant,
-        send: impl FnMut(&PeerMessage),
-    ) {
-        self.sender.rewind();
-        self.transmit(incarnation, now, send);
-    }
-
     fn transmit(
         &mut self,
         incarnation: Incarnation,

@@ -83,46 +83,10 @@ fn relay_keeps_the_lease_valid_when_the_link_to_the_leader_breaks() {
         assert_eq!(leads(&net), before, "the leader has not changed");
         // The relay ends when the link works again.
         net.link(leader, one);
-        net.pass(3_000);
-        let lane = net.lane(one);
-        assert!(lane.store.mail.relays.is_empty());
+        net.pass(6_000);
+        assert!(net.lane(one).relays().is_empty());
         put(&mut net, one, 1_000);
         assert_eq!(net.answered(one).len(), 1);
-    }
-}
-
-/// Both followers briefly miss the leader, and reach it through each other. Then the link between
-/// them breaks, which ends both relays.
-#[test]
-fn leader_stays_when_all_relays_break_but_direct_links_recover() {
-    let (mut net, [leader, one, other]) = cluster();
-    let leads = |net: &Net, at: usize| {
-        let status = net.lane(at).status(ShardId::DEFINITIONS);
-        status.and_then(|it| it.leader)
-    };
-    let before = leads(&net, leader);
-    net.drop_silently(leader, one);
-    net.drop_silently(leader, other);
-    let proven_relays = |net: &Net| {
-        let relays = net.lane(leader).store.mail.relays.values();
-        relays.filter(|it| it.is_working).count()
-    };
-    let mut rounds = 0;
-    while proven_relays(&net) < 2 {
-        assert!(rounds < 15, "both ask through each other");
-        net.pass(40);
-        rounds += 1;
-    }
-    net.drop_silently(one, other);
-    net.drop_silently(other, one);
-    net.link_one_way(leader, one);
-    net.link_one_way(leader, other);
-    for _ in 0..100 {
-        net.pass(40);
-        for at in [leader, one, other] {
-            assert_eq!(leads(&net, at), before, "the leader does not change");
-            assert!(fresh(&net, at) > 0);
-        }
     }
 }
 

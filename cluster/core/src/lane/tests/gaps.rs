@@ -2,7 +2,7 @@
 
 use super::double::SUBSCRIBED;
 use super::remote_queues::Net;
-use super::routes::cluster;
+use super::routes::cluster_of_version;
 use crate::batch::Outcome;
 use crate::ids::ShardId;
 use crate::inbox::Input;
@@ -27,7 +27,7 @@ fn gaps(net: &mut Net) -> Vec<bool> {
 #[test]
 fn host_learns_of_dropped_batches_with_the_next_one_if_the_cluster_version_allows_it() {
     for (version, expected) in [(GAP_NOTICES_SINCE, &[false][..]), (5, &[])] {
-        let (mut net, _) = cluster(3, version);
+        let (mut net, _) = cluster_of_version(3, version);
         net.unlink(HOST, ROUTER);
         net.unlink(HOST, THIRD);
         send(&mut net, 1, SUBSCRIBED);
@@ -45,7 +45,7 @@ fn host_learns_of_dropped_batches_with_the_next_one_if_the_cluster_version_allow
 
 #[test]
 fn host_reports_a_batch_that_it_refuses() {
-    let (mut net, _) = cluster(3, GAP_NOTICES_SINCE);
+    let (mut net, _) = cluster_of_version(3, GAP_NOTICES_SINCE);
     send(&mut net, 1, SUBSCRIBED);
     assert!(gaps(&mut net).is_empty());
     net.input(HOST, Input::MemoryAlarm { memory: true });

@@ -6,7 +6,6 @@ use super::remote_queues::{Net, key};
 use super::routes::cluster;
 use crate::ids::ShardId;
 use crate::inbox::Input;
-use crate::members::GROUP_COMMIT_SINCE;
 use crate::rows::{Committed, Precondition, Transaction, Version, WaitFor, Write};
 
 const SHARD: ShardId = ShardId::DEFINITIONS;
@@ -33,8 +32,8 @@ fn applied(net: &Net) -> u64 {
 }
 
 /// Five nodes whose leases are established, and whose origins are open.
-fn five(cluster_version: u32) -> Net {
-    let (mut net, _) = cluster(5, cluster_version);
+fn five() -> Net {
+    let (mut net, _) = cluster(5);
     (0..5).for_each(|at| net.input(at, create(1000 + at as u32, 0)));
     net.pass(3_000);
     for node in &mut net.nodes {
@@ -45,53 +44,49 @@ fn five(cluster_version: u32) -> Net {
 
 #[test]
 fn transactions_share_an_entry_and_keep_their_own_results() {
-    for (cluster_version, entries) in [(GROUP_COMMIT_SINCE - 1, 100), (GROUP_COMMIT_SINCE, 1)] {
-        for at in 0..5 {
-            let mut net = five(cluster_version);
-            let (before, index) = (version(&net, at), applied(&net));
-            for ticket in 0..99 {
-                net.nodes[at].inputs.push_back(create(ticket / 2, ticket));
-            }
-            net.input(at, create(49, 99));
-            assert_eq!(applied(&net) - index, entries);
-
-            let mut results = std::mem::take(&mut net.nodes[at].outputs.committed);
-            results.sort_by_key(|it| it.0);
-            let expected = (0..100).map(|ticket: u32| {
-                let first = Version(before.0 + 1 + u64::from(ticket / 2));
-                let (row, found) = (key((ticket / 2).into()), Some(first));
-                match ticket % 2 {
-                    0 => (ticket, Some(Committed::Yes { first })),
-                    _ => (ticket, Some(Committed::Conflict { row, found })),
-                }
-            });
-            assert_eq!(results, Vec::from_iter(expected));
+    for at in 0..5 {
+        let mut net = five();
+        let (before, index) = (version(&net, at), applied(&net));
+        for ticket in 0..99 {
+            net.nodes[at].inputs.push_back(create(ticket / 2, ticket));
         }
+        net.input(at, create(49, 99));
+        assert_eq!(applied(&net) - index, 1);
+
+        let mut results = std::mem::take(&mut net.nodes[at].outputs.committed);
+        results.sort_by_key(|it| it.0);
+        let expected = (0..100).map(|ticket: u32| {
+            let first = Version(before.0 + 1 + u64::from(ticket / 2));
+            let (row, found) = (key((ticket / 2).into()), Some(first));
+            match ticket % 2 {
+                0 => (ticket, Some(Committed::Yes { first })),
+                _ => (ticket, Some(Committed::Conflict { row, found })),
+            }
+        });
+        assert_eq!(results, Vec::from_iter(expected));
     }
 }
 
 #[test]
 fn version_goes_to_the_sender_immediately_and_to_the_others_with_a_heartbeat() {
-    for (cluster_version, informed) in [(GROUP_COMMIT_SINCE - 1, 20), (GROUP_COMMIT_SINCE, 4)] {
-        let mut net = five(cluster_version);
-        let pairs = |net: &Net| {
-            let all = (0..5).flat_map(|at| (0..5).map(move |of| (at, of)));
-            let knows = |&(at, of): &(usize, usize)| {
-                net.lane(at).row_sync.version_of(net.id(of)) == version(net, of)
-            };
-            all.filter(knows).count()
+    let mut net = five();
+    let pairs = |net: &Net| {
+        let all = (0..5).flat_map(|at| (0..5).map(move |of| (at, of)));
+        let knows = |&(at, of): &(usize, usize)| {
+            net.lane(at).row_sync.version_of(net.id(of)) == version(net, of)
         };
-        net.input(3, create(1, 1));
-        assert_eq!(net.nodes[3].outputs.committed.len(), 1);
-        assert_eq!(pairs(&net), informed);
-        net.pass(240);
-        assert_eq!(pairs(&net), 20);
-    }
+        all.filter(knows).count()
+    };
+    net.input(3, create(1, 1));
+    assert_eq!(net.nodes[3].outputs.committed.len(), 1);
+    assert_eq!(pairs(&net), 4);
+    net.pass(240);
+    assert_eq!(pairs(&net), 20);
 }
 
 #[test]
 fn response_waits_for_its_own_entry_on_every_node_and_for_no_later_entry() {
-    let mut net = five(GROUP_COMMIT_SINCE);
+    let mut net = five();
     let (_, leader) = net
         .lane(0)
         .status(SHARD)

@@ -5,7 +5,6 @@ use super::routes::cluster;
 use crate::batch::Outcome;
 use crate::ids::ShardId;
 use crate::inbox::Input;
-use crate::members::COMMIT_OFFERS_SINCE;
 
 const SHARD: ShardId = ShardId(1);
 
@@ -20,8 +19,8 @@ fn resume_disk(net: &mut Net, at: usize) {
 
 /// The leader and a follower sync that follower's batch 2, but the acknowledgement is lost. The
 /// third disk stalls. Returns the nodes' positions in that order.
-fn unacknowledged(version: u32) -> (Net, [usize; 3]) {
-    let (mut net, leader) = cluster(3, version);
+fn unacknowledged() -> (Net, [usize; 3]) {
+    let (mut net, leader) = cluster(3);
     let [follower, third] = [1, 2].map(|it| (leader + it) % 3);
     net.propose_to(SHARD, follower, 1, &[1]);
     net.pass(400);
@@ -39,14 +38,8 @@ fn unacknowledged(version: u32) -> (Net, [usize; 3]) {
 }
 
 #[test]
-fn follower_waits_for_the_leaders_outcome_until_all_nodes_are_upgraded() {
-    let (mut net, [_, follower, _]) = unacknowledged(COMMIT_OFFERS_SINCE - 1);
-    assert_eq!(net.done(follower), []);
-}
-
-#[test]
 fn batch_that_a_follower_has_completed_survives_without_that_follower() {
-    let (mut net, [leader, follower, third]) = unacknowledged(COMMIT_OFFERS_SINCE);
+    let (mut net, [leader, follower, third]) = unacknowledged();
     assert_eq!(net.done(follower), [(2, Outcome::Stored)]);
     (0..3).for_each(|at| net.crash(at));
     net.nodes[third].disk.set_stalled(false);
@@ -59,7 +52,7 @@ fn batch_that_a_follower_has_completed_survives_without_that_follower() {
 
 #[test]
 fn origin_stays_open_if_it_acknowledges_an_outcome_before_the_leader_has_it() {
-    let (mut net, [leader, follower, _]) = unacknowledged(COMMIT_OFFERS_SINCE);
+    let (mut net, [leader, follower, _]) = unacknowledged();
     assert_eq!(net.done(follower), [(2, Outcome::Stored)]);
     net.link_one_way(follower, leader);
     net.propose_to(SHARD, follower, 3, &[3]);
@@ -70,7 +63,7 @@ fn origin_stays_open_if_it_acknowledges_an_outcome_before_the_leader_has_it() {
 
 #[test]
 fn follower_with_a_stalled_disk_gets_the_leaders_outcome_without_delay() {
-    let (mut net, leader) = cluster(3, COMMIT_OFFERS_SINCE);
+    let (mut net, leader) = cluster(3);
     let [follower, third] = [1, 2].map(|it| (leader + it) % 3);
     net.propose_to(SHARD, follower, 1, &[1]);
     for at in [follower, third] {
@@ -84,7 +77,7 @@ fn follower_with_a_stalled_disk_gets_the_leaders_outcome_without_delay() {
 
 /// Stalls the leader's disk, and proposes a batch `offset` positions after the leader.
 fn unsynced_batch(nodes: usize, offset: usize) -> (Net, usize) {
-    let (mut net, leader) = cluster(nodes, COMMIT_OFFERS_SINCE);
+    let (mut net, leader) = cluster(nodes);
     let sender = (leader + offset) % nodes;
     net.propose_to(SHARD, sender, 1, &[1]);
     net.pass(400);

@@ -6,7 +6,6 @@ use super::routes::cluster;
 use crate::batch::Outcome;
 use crate::ids::ShardId;
 use crate::inbox::Input;
-use crate::members::REFERENCES_SINCE;
 
 const SHARD: ShardId = ShardId(1);
 const BODY_BYTES: u32 = 100_000;
@@ -32,18 +31,16 @@ fn crossings(net: &mut Net) -> usize {
 }
 
 #[test]
-fn batch_of_a_follower_crosses_twice_after_the_upgrade() {
-    for (version, expected) in [(REFERENCES_SINCE - 1, 3), (REFERENCES_SINCE, 2)] {
-        let (mut net, leader) = cluster(3, version);
-        publish(&mut net, (leader + 1) % 3);
-        assert_eq!(crossings(&mut net), expected);
-    }
+fn batch_of_a_follower_crosses_twice() {
+    let (mut net, leader) = cluster(3);
+    publish(&mut net, (leader + 1) % 3);
+    assert_eq!(crossings(&mut net), 2);
 }
 
 #[test]
 fn reference_may_follow_its_outcome_and_a_lost_one_is_replaced_by_the_batch() {
     for is_lost in [false, true] {
-        let (mut net, leader) = cluster(3, REFERENCES_SINCE);
+        let (mut net, leader) = cluster(3);
         let follower = (leader + 1) % 3;
         net.held_up = Some(follower);
         publish(&mut net, follower);

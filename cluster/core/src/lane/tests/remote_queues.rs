@@ -48,20 +48,6 @@ pub(super) fn key(number: u64) -> RowKey {
     }
 }
 
-/// Invalidates the sender of each relayed message, so that no node forwards it.
-fn break_relaying(envelope: &mut [u8]) {
-    let mut rest = &mut envelope[1..];
-    while let Some((length, after)) = rest.split_first_chunk_mut::<4>() {
-        let length = u32::from_le_bytes(*length) as usize;
-        let (peer_message, after) = after.split_at_mut(length);
-        // The kind and the shard are followed by the sender.
-        if peer_message.starts_with(&[2, 0xff, 0xff, 0xff, 0xff]) {
-            peer_message[5..13].fill(0xff);
-        }
-        rest = after;
-    }
-}
-
 impl Net {
     /// This many nodes, which have only unlogged shards.
     fn new(nodes: u64, random: u64) -> Self {
@@ -257,12 +243,9 @@ impl Net {
         let sent = !mail.is_empty();
         for envelope in mail {
             let (to, class) = ((envelope.to.0 - 1) as usize, envelope.class);
-            let mut envelope = envelope.parts.concat();
+            let envelope = envelope.parts.concat();
             if !self.relays && peer_message::is_relayed(&envelope) {
                 continue;
-            }
-            if !self.relays && envelope[0] & 0x7f == peer_message::VERSION {
-                break_relaying(&mut envelope);
             }
             let envelope = Bytes::from(envelope);
             if class == TrafficClass::Data {

@@ -8,7 +8,7 @@ use super::remote_queues::Net;
 use crate::batch::Outcome;
 use crate::ids::{NodeId, ShardId, Term};
 use crate::inbox::Input;
-use crate::members::RELAYS_SINCE;
+use crate::members::CLUSTER_VERSION;
 use crate::members::fixtures::bootstrap_rows;
 
 const SHARD: ShardId = ShardId(1);
@@ -16,7 +16,11 @@ const SHARD: ShardId = ShardId(1);
 const PAUSE_MILLIS: u64 = 1_400;
 
 /// Fully linked nodes that all have replicas, and the position of the shard's leader.
-pub(super) fn cluster(count: usize, version: u32) -> (Net, usize) {
+pub(super) fn cluster(count: usize) -> (Net, usize) {
+    cluster_of_version(count, CLUSTER_VERSION)
+}
+
+pub(super) fn cluster_of_version(count: usize, version: u32) -> (Net, usize) {
     let ids = (1..=count as u64).map(NodeId).collect();
     let mut net = Net::founded_by(ids, count as u64, 1);
     for one in 0..count {
@@ -33,7 +37,7 @@ pub(super) fn cluster(count: usize, version: u32) -> (Net, usize) {
 
 /// Three nodes, and their positions with the shard's leader first.
 fn three() -> (Net, [usize; 3]) {
-    let (net, leader) = cluster(3, RELAYS_SINCE);
+    let (net, leader) = cluster(3);
     (net, [0, 1, 2].map(|it| (leader + it) % 3))
 }
 
@@ -92,16 +96,6 @@ fn batches_cross_a_broken_link_once_and_in_order_without_an_election() {
 }
 
 #[test]
-fn batches_are_not_relayed_before_all_nodes_support_it() {
-    let (mut net, leader) = cluster(3, RELAYS_SINCE - 1);
-    let one = (leader + 1) % 3;
-    net.unlink(leader, one);
-    net.propose_to(SHARD, one, 1, &[1]);
-    net.pass(PAUSE_MILLIS);
-    assert_eq!(net.done(one), []);
-}
-
-#[test]
 fn node_that_starts_with_a_broken_link_uses_a_relay() {
     let (mut net, [leader, one, other]) = three();
     for ticket in 1..3 {
@@ -123,7 +117,7 @@ fn node_that_is_silent_on_all_routes_gets_no_relay_and_is_declared_down() {
     cut(&mut net, one, leader);
     cut(&mut net, one, other);
     net.pass(2_000);
-    assert!(net.lane(leader).is_unreachable(net.id(one), net.now.mono));
+    assert!(net.lane(leader).is_down(net.id(one), net.now.mono));
     assert!(net.nodes.iter().all(|it| it.outputs.relays.is_none()));
 }
 
@@ -231,7 +225,7 @@ fn post_that_the_direct_link_overtakes_still_arrives() {
 
 #[test]
 fn two_zones_of_ten_nodes_spread_over_the_third_zone_and_replace_a_failed_relay() {
-    let (mut net, leader) = cluster(10, RELAYS_SINCE);
+    let (mut net, leader) = cluster(10);
     let before = leaders(&net);
     let at = |offset: usize| (leader + offset) % 10;
     let pairs = Vec::from_iter((0..12).map(|it| (at(it % 3), at(3 + it / 3))));
@@ -250,7 +244,7 @@ fn two_zones_of_ten_nodes_spread_over_the_third_zone_and_replace_a_failed_relay(
 
 #[test]
 fn node_with_mostly_failed_links_resigns_and_is_offered_no_leadership() {
-    let (mut net, leader) = cluster(4, RELAYS_SINCE);
+    let (mut net, leader) = cluster(4);
     for offset in 1..3 {
         cut(&mut net, leader, (leader + offset) % 4);
     }

@@ -5,14 +5,13 @@ use bytes::{Bytes, BytesMut};
 use super::remote_queues::{Net, key};
 use crate::batch::HEADER_BYTES;
 use crate::ids::{NodeId, ShardId};
-use crate::members::ROW_GAPS_SINCE;
 use crate::members::fixtures::{bootstrap_rows, removal};
 use crate::rows::{RowGap, RowKey, Transaction, Version, WaitFor, Write};
 
-/// Three nodes with this cluster version, and their positions with the leader of shard 0 first.
-fn cluster(version: u32) -> (Net, [usize; 3]) {
+/// Three nodes, and their positions with the leader of shard 0 first.
+fn cluster() -> (Net, [usize; 3]) {
     let (mut net, leader) = Net::of_three(ShardId::DEFINITIONS);
-    for write in bootstrap_rows(version, 1).writes {
+    for write in bootstrap_rows(crate::members::CLUSTER_VERSION, 1).writes {
         net.transact_in(ShardId::DEFINITIONS, leader, None, write);
     }
     net.pass(1_000);
@@ -67,7 +66,7 @@ fn isolate(net: &mut Net, at: usize) {
 #[test]
 fn returning_node_gets_the_rows_of_a_live_node_through_a_relay_before_it_routes() {
     for restarts in [false, true] {
-        let (mut net, [leader, owner, router]) = cluster(ROW_GAPS_SINCE);
+        let (mut net, [leader, owner, router]) = cluster();
         isolate(&mut net, router);
         bind(&mut net, owner);
         assert_eq!(
@@ -87,27 +86,24 @@ fn returning_node_gets_the_rows_of_a_live_node_through_a_relay_before_it_routes(
 }
 
 #[test]
-fn restarted_node_reports_an_unreachable_node_once_the_cluster_version_allows_it() {
-    for version in [ROW_GAPS_SINCE - 1, ROW_GAPS_SINCE] {
-        let (mut net, [leader, owner, router]) = cluster(version);
-        isolate(&mut net, owner);
-        net.crash(router);
-        net.start(router);
-        net.link(leader, router);
-        wait_until_routing(&mut net, router, 3_500);
-        let gap = RowGap {
-            owner: net.id(owner),
-            router: net.id(router),
-            copied: Version(0),
-        };
-        let expected = Vec::from_iter((version == ROW_GAPS_SINCE).then_some(gap));
-        assert_eq!(gaps(&net, router), expected);
-    }
+fn restarted_node_reports_an_unreachable_node() {
+    let (mut net, [leader, owner, router]) = cluster();
+    isolate(&mut net, owner);
+    net.crash(router);
+    net.start(router);
+    net.link(leader, router);
+    wait_until_routing(&mut net, router, 3_500);
+    let gap = RowGap {
+        owner: net.id(owner),
+        router: net.id(router),
+        copied: Version(0),
+    };
+    assert_eq!(gaps(&net, router), [gap]);
 }
 
 #[test]
 fn node_does_not_route_for_as_long_as_its_report_is_not_stored() {
-    let (mut net, [leader, owner, router]) = cluster(ROW_GAPS_SINCE);
+    let (mut net, [leader, owner, router]) = cluster();
     isolate(&mut net, router);
     bind(&mut net, owner);
     net.unlink(leader, owner);
@@ -127,7 +123,7 @@ fn node_does_not_route_for_as_long_as_its_report_is_not_stored() {
 #[test]
 fn silently_lost_report_delays_routing_only_briefly() {
     for has_open_origin in [false, true] {
-        let (mut net, [leader, owner, router]) = cluster(ROW_GAPS_SINCE);
+        let (mut net, [leader, owner, router]) = cluster();
         if has_open_origin {
             net.transact_in(ShardId::DEFINITIONS, router, None, put(key(1)));
         }
@@ -146,7 +142,7 @@ fn silently_lost_report_delays_routing_only_briefly() {
 
 #[test]
 fn leader_without_space_for_definitions_admits_only_reports() {
-    let (mut net, [leader, ..]) = cluster(ROW_GAPS_SINCE);
+    let (mut net, [leader, ..]) = cluster();
     let lane = net.nodes[leader].lane.as_mut().expect("started");
     lane.store.log.set_free_disk(0);
     lane.store.log.expect_entries(1 << 30);
@@ -171,7 +167,7 @@ fn leader_without_space_for_definitions_admits_only_reports() {
 
 #[test]
 fn reports_about_a_removed_node_are_deleted_and_its_own_reports_are_kept() {
-    let (mut net, [leader, ..]) = cluster(ROW_GAPS_SINCE);
+    let (mut net, [leader, ..]) = cluster();
     let (own, about, late) = (gap(1, 9), gap(9, 1), gap(9, 2));
     for (write, expected) in [
         (put(own.key()), vec![own]),
@@ -187,7 +183,7 @@ fn reports_about_a_removed_node_are_deleted_and_its_own_reports_are_kept() {
 
 #[test]
 fn dead_node_does_not_delay_routing_and_its_copied_rows_are_not_reported_as_missing() {
-    let (mut net, [leader, owner, router]) = cluster(ROW_GAPS_SINCE);
+    let (mut net, [leader, owner, router]) = cluster();
     bind(&mut net, owner);
     let bound = net.answered(owner)[0];
     net.crash(owner);
@@ -205,7 +201,7 @@ fn dead_node_does_not_delay_routing_and_its_copied_rows_are_not_reported_as_miss
 
 #[test]
 fn change_is_not_acknowledged_while_a_routing_node_lacks_it() {
-    let (mut net, [leader, owner, router]) = cluster(ROW_GAPS_SINCE);
+    let (mut net, [leader, owner, router]) = cluster();
     net.relays = false;
     net.unlink(owner, router);
     bind(&mut net, owner);
@@ -218,7 +214,7 @@ fn change_is_not_acknowledged_while_a_routing_node_lacks_it() {
 
 #[test]
 fn change_fails_if_a_routing_node_never_gets_it() {
-    let (mut net, [_, owner, router]) = cluster(ROW_GAPS_SINCE);
+    let (mut net, [_, owner, router]) = cluster();
     net.relays = false;
     net.unlink(owner, router);
     bind(&mut net, owner);
@@ -228,7 +224,7 @@ fn change_fails_if_a_routing_node_never_gets_it() {
 
 #[test]
 fn change_waits_for_a_node_that_has_caught_up_since_the_leaders_last_report() {
-    let (mut net, [leader, owner, router]) = cluster(ROW_GAPS_SINCE);
+    let (mut net, [leader, owner, router]) = cluster();
     isolate(&mut net, router);
     net.relays = false;
     net.drop_silently(leader, owner);
@@ -242,7 +238,7 @@ fn change_waits_for_a_node_that_has_caught_up_since_the_leaders_last_report() {
 
 #[test]
 fn owner_that_restarts_after_its_response_is_asked_again() {
-    let (mut net, [leader, owner, router]) = cluster(ROW_GAPS_SINCE);
+    let (mut net, [leader, owner, router]) = cluster();
     bind(&mut net, owner);
     let id = net.id(owner);
     let before_restart = net.lane(router).row_sync.copied_version(id);

@@ -232,8 +232,6 @@ pub(super) fn with_resources(test: impl FnOnce(&mut StepResources<'_, NodeId>)) 
         definitions_version: Version(0),
         busy_shards: 0,
         bulk_queues: 1,
-        effects_per_message: 1,
-        packs_inputs: true,
         limits: &Limits::default(),
         allowance: None,
         checkpoint: None,
@@ -243,18 +241,13 @@ pub(super) fn with_resources(test: impl FnOnce(&mut StepResources<'_, NodeId>)) 
 
 /// A batch waits for the position of an input, which differs from the number of its item.
 #[test]
-fn inputs_share_items_only_after_the_upgrade_and_are_counted_individually() {
-    for (packs_inputs, items, acked) in [(false, 300, 2), (true, 3, 256)] {
-        let mut replica = replica_of(Stub);
-        replica.client.claimed = Some((Term(1), OTHER));
-        with_resources(|resources| {
-            resources.packs_inputs = packs_inputs;
-            replica.send_all([(); 300].into_iter(), Version(0), resources);
-        });
-        assert_eq!(replica.client.last, Seq(items));
-        replica.client.sender.acked(Seq(2), Instant(0));
-        assert_eq!(replica.client.acked_inputs(), acked);
-    }
+fn inputs_share_items_and_are_counted_individually() {
+    let mut replica = replica_of(Stub);
+    replica.client.claimed = Some((Term(1), OTHER));
+    with_resources(|resources| replica.send_all([(); 300].into_iter(), Version(0), resources));
+    assert_eq!(replica.client.last, Seq(3));
+    replica.client.sender.acked(Seq(2), Instant(0));
+    assert_eq!(replica.client.acked_inputs(), 256);
 }
 
 /// A leader that has offered an entry, and has not applied it.

@@ -92,7 +92,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             .consensus
             .members()
             .on(to)
-            .filter(|it| self.sends_references && self.consensus.has_sent(*it, applied));
+            .filter(|it| self.consensus.has_sent(*it, applied));
         let matched = follower.and_then(|it| self.consensus.matched(it));
         let (machine, recent) = (self.state.machine(), &self.remote_clients.recent_entries);
         let matched = matched.filter(|it| applied <= *it || recent.reach(*it));

@@ -283,17 +283,6 @@ fn a_leader_can_be_recovered_if_its_only_follower_has_no_space() {
 }
 
 #[test]
-fn before_version_3_a_full_follower_blocks_publishes_instead_of_falling_behind() {
-    let mut cluster = Cluster::new(1, 3);
-    cluster.run(4_000);
-    let first = leader(&cluster);
-    cluster.nodes[(first + 1) % 3].disk.set_bytes_limit(300_000);
-    cluster.publish(first, 200);
-    let health = cluster.health(first);
-    assert!(health.is_blocked && health.lagging.is_empty(), "{health:?}");
-}
-
-#[test]
 fn repeated_reports_of_one_install_do_not_keep_a_transfer_alive() {
     let (mut cluster, [first, _, small]) = three();
     cluster.nodes[small].disk.set_bytes_limit(600_000);

@@ -68,34 +68,31 @@ fn held_batch_waits_for_the_inputs_that_a_new_claim_resends() {
 }
 
 #[test]
-fn report_precedes_the_batches_on_their_connection_only_after_the_upgrade() {
-    for is_upgraded in [false, true] {
-        let (mut node, origin) = (replica_of(Stub), OriginId(4));
-        node.detach();
-        node.newest_leader = Some((Term(2), NODE));
-        node.track_leader();
-        node.origin.opened(origin, Incarnation(1));
-        with_resources(|resources| {
-            resources.packs_inputs = is_upgraded;
-            node.submit_input((), resources);
-            node.send_inputs(Version(0), resources);
-        });
-        assert!(node.push(Batch::of(b"publish"), 0, Now::default()));
-        let (mut mail, mut envelopes) = (Mail::default(), Vec::new());
-        node.propose_or_forward(Now::default(), Version(0), &mut mail);
-        mail.take(HeartbeatRound::None, &mut envelopes);
-        assert_eq!(envelopes.len(), 1);
-        let mut messages = open(&joined(&envelopes[0].parts)).expect("is well-formed");
-        assert!(matches!(
-            messages.pop(),
-            Some((_, PeerMessage::Propose { .. }))
-        ));
-        let last = Seq(1);
-        let report = PeerMessage::Client {
-            term: Term(2),
-            incarnation: node.client.incarnation,
-            message: ClientMessage::InputsSent { origin, last },
-        };
-        assert_eq!(messages.pop().map(|it| it.1), is_upgraded.then_some(report));
-    }
+fn report_precedes_the_batches_on_their_connection() {
+    let (mut node, origin) = (replica_of(Stub), OriginId(4));
+    node.detach();
+    node.newest_leader = Some((Term(2), NODE));
+    node.track_leader();
+    node.origin.opened(origin, Incarnation(1));
+    with_resources(|resources| {
+        node.submit_input((), resources);
+        node.send_inputs(Version(0), resources);
+    });
+    assert!(node.push(Batch::of(b"publish"), 0, Now::default()));
+    let (mut mail, mut envelopes) = (Mail::default(), Vec::new());
+    node.propose_or_forward(Now::default(), Version(0), &mut mail);
+    mail.take(HeartbeatRound::None, &mut envelopes);
+    assert_eq!(envelopes.len(), 1);
+    let mut messages = open(&joined(&envelopes[0].parts)).expect("is well-formed");
+    assert!(matches!(
+        messages.pop(),
+        Some((_, PeerMessage::Propose { .. }))
+    ));
+    let last = Seq(1);
+    let report = PeerMessage::Client {
+        term: Term(2),
+        incarnation: node.client.incarnation,
+        message: ClientMessage::InputsSent { origin, last },
+    };
+    assert_eq!(messages.pop().map(|it| it.1), Some(report));
 }
