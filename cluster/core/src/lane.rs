@@ -32,10 +32,10 @@ mod background;
 mod chunk_window;
 mod clock;
 mod commits;
+mod connections;
 mod definitions_lease;
 mod dirty_shards;
 mod disks;
-mod distances;
 mod fetch_local_rows;
 mod forced_recovery;
 mod health;
@@ -57,13 +57,11 @@ mod remote_batches;
 mod remote_queues;
 mod remove_replica;
 mod repair;
-mod routes;
 mod row_catch_up;
 mod row_sync;
 mod run;
 mod stalled_batches;
 mod status;
-mod steadiness;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -104,11 +102,9 @@ use reconcile::Reconciler;
 use remote_queues::RemoteQueues;
 use remove_replica::ReplicaRemovals;
 use repair::Repairs;
-use routes::Routes;
 use row_catch_up::RowCatchUp;
 use row_sync::RowSync;
 use stalled_batches::StalledBatches;
-use steadiness::Steadiness;
 use store::SharedResources;
 use ticks::Ticker;
 use transfer::Transfers;
@@ -212,11 +208,9 @@ pub struct Lane<M: Machine, T> {
 
     // Other nodes: their connections, clocks and disks.
     peers: Peers,
-    routes: Routes,
     clock: WallClock,
     lease_renewals: LeaseRenewals,
     disks: Disks,
-    steadiness: Steadiness,
 
     // Keeping the definitions current (rule 10).
     row_sync: RowSync<T>,
@@ -277,6 +271,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     /// corrected if this node's wall clock is wrong (rule 12).
     fn advance_time(&mut self, now: Now, outputs: &mut Outputs<M::Effect, T>) -> Now {
         let now = self.read_clock(now);
+        self.peers.advance(now.mono);
         self.invalidate_leases_after_pause(now.mono);
         if self.paused_after() <= now.mono {
             self.store.log.process_resumed(now.mono);
@@ -362,8 +357,8 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let first = outputs.mail.len();
         self.store.group_appends(now.mono);
         self.store.mail.take(round, &mut outputs.mail);
-        self.routes.dispatch(round, &mut outputs.mail, first);
-        if let Some(relays) = self.routes.take_relays() {
+        self.peers.dispatch(round, &mut outputs.mail, first);
+        if let Some(relays) = self.peers.take_relays() {
             outputs.relays = Some(relays);
         }
     }

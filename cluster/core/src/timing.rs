@@ -9,6 +9,8 @@
 //! The time after which a node is fenced is configurable (`warren.cluster.fence_after`), and its
 //! default is in `broker/config/src/sections/cluster.rs`.
 
+use std::ops::RangeInclusive;
+
 /// The normal interval between Raft ticks.
 pub const TICK_MILLIS: u64 = 75;
 /// The minimum interval between the times at which Raft ticks fall due. The length of a leader's
@@ -47,9 +49,18 @@ pub const LEADER_IDLE_MILLIS: u64 = 2_000;
 pub const FOLLOWER_IDLE_MILLIS: u64 = 3_000;
 const _: () = assert!(FOLLOWER_IDLE_MILLIS > LEADER_IDLE_MILLIS + IDLE_HEARTBEAT_MILLIS);
 
-/// Time after which an unreachable or silent node is declared down. Its consumers' unacknowledged
-/// messages are then requeued.
+/// After this time without a control message on a link, the link is compared with relays. That
+/// decides nothing by itself.
+pub const LINK_SILENCE_MILLIS: u64 = IDLE_HEARTBEAT_MILLIS + 2 * TICK_MILLIS_MIN;
+/// A peer is *suspected* after this time without a packet. Nothing waits for it any longer, unless
+/// safety requires that.
+pub const SUSPECT_MILLIS: u64 = 2 * LINK_SILENCE_MILLIS;
+/// A peer is *declared down* after this time without a packet or without a route. Its consumers'
+/// unacknowledged messages are then requeued.
 pub const DECLARE_DOWN_MILLIS: u64 = 2_000;
+/// A link or a relay is *reset* after this time without a response.
+pub const LINK_RESET_MILLIS: u64 = 3_000;
+
 /// How long a node's sessions accept a leader's deliveries after the node sent a request that the
 /// leader has responded to.
 pub const NODE_LEASE_MILLIS: u64 = DECLARE_DOWN_MILLIS - 200;
@@ -64,8 +75,7 @@ const _: () = assert!(NODE_LEASE_MILLIS > 3 * NODE_LEASE_RENEW_MILLIS);
 
 /// The interval of keepalives between nodes. They distinguish an idle node from a paused one.
 pub const KEEPALIVE_MILLIS: u64 = 500;
-/// After this time without a control message on a link, the link is compared with relays.
-pub const LINK_SILENCE_MILLIS: u64 = IDLE_HEARTBEAT_MILLIS + 2 * TICK_MILLIS_MIN;
+const _: () = assert!(SUSPECT_MILLIS > KEEPALIVE_MILLIS + IDLE_HEARTBEAT_MILLIS);
 const _: () = assert!(
     LINK_SILENCE_MILLIS + 2 * IDLE_HEARTBEAT_MILLIS + NODE_LEASE_RENEW_MILLIS < NODE_LEASE_MILLIS,
     "a relay is found before a node's leases expire"
@@ -77,3 +87,21 @@ pub const STALENESS_MILLIS_MAX: u64 = 1_000;
 /// drift.
 pub const LEASE_EXPIRY_WAIT_MILLIS: u64 = STALENESS_MILLIS_MAX + 50;
 const _: () = assert!(LEASE_EXPIRY_WAIT_MILLIS > STALENESS_MILLIS_MAX + DRIFT_MILLIS);
+
+/// The interval at which an unanswered probe is repeated. A relay in use is probed half as often.
+pub const PROBE_MILLIS: u64 = 2 * TICK_MILLIS_MIN;
+/// How long after a relay's response the direct link may still respond.
+pub const LINK_GRACE_MILLIS: u64 = 60;
+/// How long a failed link must answer every probe. The time doubles with each further failure.
+pub const LINK_PROBATION_MILLIS: RangeInclusive<u64> = 5_000..=80_000;
+/// How long a node that keeps failing must work before it is trusted again.
+pub const NODE_PROBATION_MILLIS: RangeInclusive<u64> = 60_000..=300_000;
+
+/// How long a passing condition is given to end: a process's busy start, a doubt about this node's
+/// own network, a disk at its limit, or missing definitions.
+pub const SETTLE_MILLIS: u64 = 10_000;
+/// How long a failure of a link, and the last report of a silent peer, count in verdicts.
+pub const EVIDENCE_MILLIS: u64 = 30_000;
+/// How long the failures of a node count. It covers three restarts with the longest delay of
+/// Kubernetes.
+pub const FAILURE_WINDOW_MILLIS: u64 = 15 * 60_000;

@@ -59,7 +59,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     /// Whether the leader of a logged queue shard accepts no publishes.
     fn is_blocked(&self, at: usize) -> bool {
         let is_full = self.store.log.space_for_publishes().is_none();
-        if !is_full && !self.disks.any_is_full() {
+        if !is_full && !self.peers.any_disk_is_full() {
             return false;
         }
         let (shard, leader) = (self.queues[at].shard(), self.queues[at].leader());
@@ -70,7 +70,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             // A shard without a leader's report counts as blocked, because the batch could not be
             // stored now anyway.
             node => {
-                let report = node.and_then(|node| self.disks.report_of(node));
+                let report = node.and_then(|node| self.peers.disk_of(node));
                 report.is_none_or(|it| it.blocked.contains(&shard))
             }
         }
@@ -233,7 +233,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         }
         let bytes = bytes * self.peers.connected().len() as u64;
         for voter in &self.queues[at].consensus().members().voters {
-            self.disks.charge_reserve(voter.node(), bytes);
+            self.peers.charge_reserve(voter.node(), bytes);
         }
     }
 
@@ -253,7 +253,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     /// Bytes that fit on this disk, and on the disks of a majority of voters that have caught up.
     fn space_with_voters(&self, at: usize, purpose: ReserveUse) -> u64 {
         let (log, consensus) = (&self.store.log, self.queues[at].consensus());
-        let free_space = |voter: ReplicaId| match self.disks.report_of(voter.node()) {
+        let free_space = |voter: ReplicaId| match self.peers.disk_of(voter.node()) {
             _ if !self.is_current(consensus, voter) => 0,
             Some(disk) if disk.free_bytes.is_none() => match purpose {
                 ReserveUse::DeadLetters => disk.dead_letters,
@@ -281,7 +281,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         };
         let own_segment = log.extra_space_for(len);
         let has_a_segment = |voter: ReplicaId| {
-            let disk = self.disks.report_of(voter.node());
+            let disk = self.peers.disk_of(voter.node());
             disk.is_none_or(|it| it.free_bytes.unwrap_or(it.dead_letters) >= own_segment)
         };
         log.admits(purpose, len)

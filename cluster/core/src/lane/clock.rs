@@ -192,9 +192,11 @@ impl WallClock {
         std::mem::take(&mut self.was_paused)
     }
 
-    pub(super) fn forget(&mut self, node: NodeId) {
-        self.peers.remove(&node);
+    /// Returns whether the node's clock was known.
+    pub(super) fn forget(&mut self, node: NodeId) -> bool {
+        let was_known = self.peers.remove(&node).is_some();
         self.behind = self.median();
+        was_known
     }
 
     /// Computes the value of `behind`.

@@ -1,4 +1,4 @@
-//! Tracks which nodes have a full or slow disk, and the consequences for each shard.
+//! Reports this node's disk, and decides what full disks mean for each shard.
 //!
 //! A full disk is treated like a stopped node:
 //! - a shard accepts publishes while its leader and a majority of its voters have space. Otherwise
@@ -6,7 +6,7 @@
 //! - a leader sends no messages to a full follower unless it needs that follower for a majority.
 //!   The follower is *paused*: it keeps its reserve, votes, and catches up later.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use super::peers::Peers;
 use super::store::SharedResources;
@@ -24,98 +24,36 @@ const REPORT_MILLIS: u64 = 1_000;
 /// of the other nodes. It stays slow until it is below half of either threshold.
 const SLOW_MICROS: u64 = 40_000;
 const SLOW_FACTOR: u64 = 4;
-/// A node gets no leaderships for this long after its disk was full, because a disk near the limit
-/// crosses it with every checkpoint.
-const RECENTLY_FULL_MILLIS: u64 = 10_000;
 
-/// The disks of this node and of the nodes that it is connected to.
+/// This node's disk, as it was last reported to the other nodes.
 #[derive(Debug, Default)]
 pub(super) struct Disks {
-    peers: BTreeMap<NodeId, DiskReport>,
-    /// The number of `peers` with a full disk.
-    full_peers: usize,
-    /// When nodes, including this one, last had a full disk.
-    recently_full: BTreeMap<NodeId, Instant>,
-    /// This node's last report.
     own: DiskReport,
     report_at: Instant,
     /// A peer's disk has filled up or has space again, so the disks are reviewed without waiting
     /// for the next tick.
-    is_outdated: bool,
+    pub(super) is_outdated: bool,
 }
 
 impl Disks {
-    pub(super) fn update(&mut self, node: NodeId, report: Option<DiskReport>) {
-        let was_full = self.is_full(node);
-        match report {
-            Some(report) => self.peers.insert(node, report),
-            None => self.peers.remove(&node),
-        };
-        self.full_peers = self
-            .peers
-            .values()
-            .filter(|it| it.free_bytes.is_none())
-            .count();
-        self.is_outdated |= was_full != self.is_full(node);
-    }
-
-    pub(super) fn report_of(&self, peer: NodeId) -> Option<&DiskReport> {
-        self.peers.get(&peer)
-    }
-
-    /// Deducts bytes from a peer's reserve, until its next report replaces the estimate.
-    pub(super) fn charge_reserve(&mut self, peer: NodeId, bytes: u64) {
-        if let Some(disk) = self.peers.get_mut(&peer) {
-            disk.late_publishes = disk.late_publishes.saturating_sub(bytes);
-            disk.dead_letters = disk.dead_letters.saturating_sub(bytes);
-        }
-    }
-
     /// Sends the report to all nodes at the next tick.
     pub(super) fn report_again(&mut self) {
         self.report_at = Instant(0);
     }
 
-    /// Whether another node has a full disk.
-    pub(super) fn any_is_full(&self) -> bool {
-        self.full_peers > 0
-    }
-
-    pub(super) fn is_full(&self, peer: NodeId) -> bool {
-        self.peers
-            .get(&peer)
-            .is_some_and(|it| it.free_bytes.is_none())
-    }
-
-    pub(super) fn recently_full(&self) -> impl Iterator<Item = NodeId> {
-        self.recently_full.keys().copied()
-    }
-
-    fn note_full(&mut self, own: Option<NodeId>, now: Instant) {
-        let peers = self.peers.iter().filter(|(_, it)| it.free_bytes.is_none());
-        let full = peers.map(|(node, _)| *node).chain(own);
-        self.recently_full.extend(full.map(|node| (node, now)));
-        self.recently_full
-            .retain(|_, at| now < at.plus_millis(RECENTLY_FULL_MILLIS));
-    }
-
-    fn is_slow(&self, sync_micros: u64) -> bool {
+    fn is_slow(&self, sync_micros: u64, peers: &Peers) -> bool {
         let scaled = sync_micros * if self.own.is_slow { 2 } else { 1 };
-        if scaled < SLOW_MICROS || self.peers.is_empty() {
+        if scaled < SLOW_MICROS {
             return false;
         }
-        let mut others: Vec<u64> = self.peers.values().map(|it| it.sync_micros).collect();
+        let mut others: Vec<u64> = peers.disks().map(|it| it.sync_micros).collect();
         others.sort_unstable();
-        scaled / SLOW_FACTOR >= others[(others.len() - 1) / 2]
+        let median = others.get(others.len().saturating_sub(1) / 2);
+        median.is_some_and(|it| scaled / SLOW_FACTOR >= *it)
     }
 }
 
 impl<M: Machine, T: Copy> Lane<M, T> {
-    pub(super) fn receive_disk_report(&mut self, from: NodeId, report: DiskReport, now: Instant) {
-        self.peers.note_report(from, now);
-        self.disks.update(from, Some(report));
-    }
-
     pub(super) fn cluster_version(&self) -> u32 {
         members::version_in(self.rows[DEFINITIONS].machine())
     }
@@ -133,8 +71,8 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     /// Whether a node should not lead shards, because its disk is full or slow.
     pub(super) fn is_impaired(&self, node: NodeId) -> bool {
         let own = (node == self.options.node).then_some(&self.disks.own);
-        let report = own.or_else(|| self.disks.peers.get(&node));
-        self.disks.recently_full.contains_key(&node) || report.is_some_and(|it| it.is_slow)
+        let report = own.or_else(|| self.peers.disk_of(node));
+        self.peers.was_recently_full(node) || report.is_some_and(|it| it.is_slow)
     }
 
     /// Passes a measurement of the free space to the log.
@@ -166,8 +104,9 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             return false;
         };
         let members = self.queues[at].consensus().members();
-        let has_space =
-            |it: ReplicaId| self.peers.is_connected(it.node()) && !self.disks.is_full(it.node());
+        let has_space = |it: ReplicaId| {
+            self.peers.is_connected(it.node()) && !self.peers.has_full_disk(it.node())
+        };
         !members.votes(self.queues[at].id()) || members.is_quorum(has_space)
     }
 
@@ -183,10 +122,11 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     pub(super) fn review_disks(&mut self, now: Instant) {
         self.disks.is_outdated = false;
         let is_full = self.store.log.space_for_publishes().is_none();
-        self.disks
-            .note_full(is_full.then_some(self.options.node), now);
+        if is_full {
+            self.peers.note_own_full_disk();
+        }
         let (mut blocked, mut paused) = (BTreeSet::new(), BTreeSet::new());
-        let affected = if is_full || self.disks.any_is_full() {
+        let affected = if is_full || self.peers.any_disk_is_full() {
             &self.queues[1..]
         } else {
             &[]
@@ -195,7 +135,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             let (shard, consensus) = (replica.shard(), replica.consensus());
             let members = consensus.members();
             let is_current = |it| self.is_current(consensus, it);
-            let lacks_space = |it: ReplicaId| self.disks.is_full(it.node());
+            let lacks_space = |it: ReplicaId| self.peers.has_full_disk(it.node());
             let full = || members.all().filter(|it| lacks_space(*it));
             let has_spare = members.is_quorum(|it| is_current(it) && !lacks_space(it));
             if is_full || (!has_spare && full().any(|it| members.votes(it))) {
@@ -223,7 +163,7 @@ impl Disks {
             late_publishes: reserve(ReserveUse::LatePublishes),
             dead_letters: reserve(ReserveUse::DeadLetters),
             sync_micros,
-            is_slow: self.is_slow(sync_micros),
+            is_slow: self.is_slow(sync_micros, peers),
             blocked: store.blocked.clone(),
         };
         let essentials = |it: &DiskReport| (it.free_bytes.is_some(), it.is_slow, it.dead_letters);

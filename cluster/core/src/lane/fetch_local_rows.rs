@@ -137,10 +137,10 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         now: Instant,
         outputs: &mut Outputs<M::Effect, T>,
     ) {
-        let last_received_at = self.row_sync.last_received_at(node);
-        let is_responsive =
-            last_received_at.is_some_and(|at| now < at.plus_millis(STALENESS_MILLIS_MAX));
-        if !is_responsive || self.row_fetches.is_full() || !self.lifecycle.is_running() {
+        if !self.peers.is_responsive(node)
+            || self.row_fetches.is_full()
+            || !self.lifecycle.is_running()
+        {
             outputs.caught_up.push((ticket, false));
             return;
         }

@@ -10,15 +10,14 @@
 //! - A node that is unfit to lead still votes.
 
 use super::Lane;
-use crate::consensus::Fitness;
-use crate::ids::{Instant, NodeId};
+use crate::consensus::{Fitness, Members};
+use crate::ids::{Instant, NodeId, ReplicaId};
 use crate::machine::Machine;
 use crate::rows::Version;
+use crate::timing::SETTLE_MILLIS;
 
 /// A write or sync that takes longer than this indicates a hung disk.
 const STALLED_MICROS: u64 = 500_000;
-/// How long a node stays unfit after it lacked the definitions for another node's batch.
-const LAG_MILLIS: u64 = 10_000;
 /// A leader steps down if its followers' full disks have taken none of its entries for this long.
 /// The next leader does not have these entries, so that settles can be committed again.
 pub(super) const UNCOMMITTED_MICROS_MAX: u64 = 10_000_000;
@@ -34,7 +33,7 @@ impl DefinitionsLag {
     /// Records that a batch timed out while it waited for this version of the definitions.
     pub(super) fn note_missing(&mut self, lacks: Version, now: Instant) {
         self.lacks = lacks;
-        self.until = now.plus_millis(LAG_MILLIS);
+        self.until = now.plus_millis(SETTLE_MILLIS);
     }
 
     pub(super) fn lasts(&self, known: Version, now: Instant) -> bool {
@@ -61,13 +60,31 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             Fitness::Unfit
         } else if self.store.log.sync_age(now) > STALLED_MICROS {
             Fitness::Slow
-        } else if self.steadiness.is_poorly_linked(self.options.node) {
+        } else if self.peers.is_poorly_linked(self.options.node) {
             Fitness::PoorlyLinked
-        } else if self.steadiness.is_unsteady(self.options.node) {
+        } else if self.peers.is_unsteady(self.options.node) {
             Fitness::Unsteady
         } else {
             Fitness::Fit
         }
+    }
+
+    /// The members that should not lead a shard. An unsteady node is listed only if a healthy voter
+    /// can lead, because it is still a better leader than a node with a full disk.
+    pub(super) fn impaired_members(&self, members: &Members) -> Vec<ReplicaId> {
+        let is_healthy = |node| {
+            (node == self.options.node || self.peers.is_connected(node))
+                && !self.is_impaired(node)
+                && !self.peers.is_poorly_linked(node)
+                && !self.peers.is_unsteady(node)
+        };
+        let has_healthy_voter = || members.voters.iter().any(|it| is_healthy(it.node()));
+        let impaired = members.all().filter(|it| {
+            self.is_impaired(it.node())
+                || self.peers.is_poorly_linked(it.node())
+                || (self.peers.is_unsteady(it.node()) && has_healthy_voter())
+        });
+        impaired.collect()
     }
 
     /// Whether another node lacks definitions that this node has had for a second or more.

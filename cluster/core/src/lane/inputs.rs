@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use super::routes::Arrival;
+use super::peers::Arrival;
 use super::{Error, Lane, queue_at, rows_at};
 use crate::batch::{Batch, Outcome};
 use crate::ids::{NodeId, Now, ShardId};
@@ -52,8 +52,8 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 } => self.receive(Arrival { from, class, at }, &envelope, now, outputs),
                 Input::Connected { node } => self.set_link(node, true, now.mono),
                 Input::Disconnected { node } => self.set_link(node, false, now.mono),
-                Input::LinkRetransmitting { node } => self.routes.note_retransmission(node),
-                Input::LinkStalled { node } => self.routes.note_stall(node, now.mono),
+                Input::LinkRetransmitting { node } => self.peers.note_retransmission(node),
+                Input::LinkStalled { node } => self.peers.note_stall(node),
                 Input::AddReplica { shard, replica } => self.add_replica(shard, replica)?,
                 Input::RemoveReplica { shard, replica } => self.remove_replica(shard, replica),
                 Input::Recover(recovery) => self.recover_shard(recovery, now)?,
@@ -186,7 +186,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         if self.peers.is_connected(to) {
             let post = PeerMessage::Post { bytes };
             self.store.mail.send(to, ShardId::LOCAL_DEFINITIONS, &post);
-            self.routes.note_sent_post(to);
+            self.peers.note_sent_post(to);
         } else {
             outputs.lost_posts = outputs.lost_posts.saturating_add(1);
         }

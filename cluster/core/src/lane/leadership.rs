@@ -44,7 +44,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let node = to.node();
         if self.clock.is_skewed(node)
             || self.has_old_definitions(node)
-            || self.steadiness.is_poorly_linked(node)
+            || self.peers.is_poorly_linked(node)
         {
             return;
         }

@@ -3,7 +3,6 @@
 //! down.
 
 use super::Lane;
-use super::distances::Distances;
 use crate::ids::{Instant, NodeId, ShardId};
 use crate::inbox::Outputs;
 use crate::machine::Machine;
@@ -23,8 +22,6 @@ pub(super) struct LeaseRenewals {
     last_tick: Instant,
     /// The leases were invalidated after a pause, and the sessions do not know that yet.
     is_invalidated: bool,
-    /// The round trips that the renewals have measured.
-    pub(super) distances: Distances,
 }
 
 impl LeaseRenewals {
@@ -92,15 +89,15 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             outputs.deliveries_requeued |= replica.take_lease_expiry();
         }
         let known = self.row_sync.announced_version();
-        self.lease_renewals.distances.retain(self.peers.connected());
         let all = self.queues.iter();
         let used: Vec<&Replica<M, T>> = all.filter(|it| it.has_holders()).collect();
+        // A peer that seems distant is measured continuously, because it may only have been busy.
         for node in self.peers.connected() {
             let mut hosts = self.remote_queues.replicas();
             if used.iter().any(|it| it.has_claim_with(*node))
                 || hosts.any(|it| it.has_claim_with(*node) && it.has_holders())
                 || self.clock.is_uncertain(*node)
-                || self.lease_renewals.distances.needs_sample(*node)
+                || self.peers.window_scale(*node) != Some(1)
             {
                 let stamp = now.0 | RENEWAL;
                 let renewal = PeerMessage::LeaseRequest { stamp, known };
@@ -114,9 +111,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     /// Handles a node's response to the renewal that was sent at `sent`.
     pub(super) fn receive_renewal_response(&mut self, from: NodeId, sent: Instant, now: Instant) {
         self.clock.note_round_trip(from, sent);
-        self.lease_renewals
-            .distances
-            .add(from, now.micros_since(sent));
+        self.peers.note_round_trip(from, now.micros_since(sent));
         let mail = &mut self.store.mail;
         for replica in &mut self.queues {
             replica.renew_lease(from, sent, now, mail);

@@ -102,7 +102,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             Some(at) => Some(self.rows[at].consensus()),
             None => queue_at(shard, &self.options).map(|at| self.queues[at].consensus()),
         };
-        consensus.is_some_and(|it| it.leader_term().is_some()) && !self.steadiness.is_stopping(from)
+        consensus.is_some_and(|it| it.leader_term().is_some()) && !self.peers.is_stopping(from)
     }
 
     /// Takes the next step of the shutdown. Returns true if another step should follow immediately.

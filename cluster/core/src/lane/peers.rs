@@ -1,62 +1,163 @@
-//! Tracks which nodes are connected or down, and tells the other components about changes.
+//! Everything that this node knows about the other nodes, in one record per peer.
+//!
+//! This layer lies between the links and the rest of the lane, which sees a relayed peer as
+//! connected, and a change of route as a reconnection (rule 15).
+//!
+//! Invariants:
+//! - All times here are from one clock, which stops while this node is paused. A pause of this node
+//!   is therefore never taken for a peer's silence.
+//! - That clock never runs faster than real time, so a peer that is declared down has no lease
+//!   (rule 8).
+
+mod disks;
+mod distance;
+mod history;
+mod packets;
+mod path;
+mod posts;
+mod routes;
+#[cfg(test)]
+mod tests;
+mod verdicts;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::routes::RouteChange;
-use super::{DEFINITIONS, Lane};
-use crate::broken;
-use crate::ids::{Instant, NodeId, ShardId};
-use crate::machine::Machine;
-use crate::timing::DECLARE_DOWN_MILLIS;
+use self::distance::Distance;
+use self::history::History;
+use self::packets::Stamps;
+pub(super) use self::packets::{Arrival, Delivery};
+use self::path::Path;
+use self::posts::PostCounts;
+pub(super) use self::routes::RouteChange;
+use self::verdicts::Verdicts;
+use crate::ids::{Incarnation, Instant, NodeId};
+use crate::peer_message::packet::Stamp;
+use crate::peer_message::{DiskReport, Envelope};
+use crate::status::PeerStatus;
+use crate::timing::{DECLARE_DOWN_MILLIS, EVIDENCE_MILLIS, LINK_SILENCE_MILLIS, SUSPECT_MILLIS};
 
-/// How long the disk and clock reports of an unconnected node are kept. A live node repeats them
-/// sooner.
-const UNCONNECTED_REPORT_MILLIS: u64 = 2_000;
-
-/// The nodes to which this node can send, directly or through a relay.
-#[derive(Debug, Default)]
 pub(super) struct Peers {
+    me: NodeId,
+    /// The time for which this node has been running, at the current step.
+    now: Instant,
+    /// The real time of that step.
+    stepped_at: Option<Instant>,
+    all: BTreeMap<NodeId, Peer>,
+    /// The nodes to which this node can send, directly or through a relay.
     connected: BTreeSet<NodeId>,
-    disconnected_at: BTreeMap<NodeId, Instant>,
-    /// When unconnected nodes last reported their disk or clock. Such a report either precedes the
-    /// connection, or was in flight when the node died.
-    reported_at: BTreeMap<NodeId, Instant>,
-    /// The time of the lane's first step. A node that never connected counts as absent since then.
-    started_at: Option<Instant>,
+    verdicts: Verdicts,
+    /// The number of peers with a full disk.
+    full_disks: usize,
+    own_disk_full_at: Option<Instant>,
+
+    /// The stamp of the newest route to any peer.
+    stamp: Stamp,
+    needs_review: bool,
+    changes: Vec<(NodeId, RouteChange)>,
+    have_relays_changed: bool,
+    /// This step's signals and forwarded packets, which take direct links.
+    outbox: Vec<Envelope>,
+    lost_posts: u64,
+}
+
+#[derive(Default)]
+struct Peer {
+    /// When its last packet arrived on any route, or when it was connected.
+    heard_at: Instant,
+    /// When its last route ended. A node that was never connected is absent since the start.
+    disconnected_at: Instant,
+    incarnation: Option<Incarnation>,
+    path: Path,
+    stamps: Stamps,
+    posts: PostCounts,
+    distance: Distance,
+    /// It is `None` until the peer's first report about other nodes.
+    history: Option<History>,
+    disk: Option<DiskReport>,
+    disk_full_at: Option<Instant>,
+}
+
+impl Peer {
+    /// Whether the peer has sent nothing for this long, or has had no route for this long.
+    fn is_absent_for(&self, millis: u64, now: Instant) -> bool {
+        let since = match self.path.is_reachable() {
+            true => self.heard_at,
+            false => self.heard_at.min(self.disconnected_at),
+        };
+        since.plus_millis(millis) <= now
+    }
+}
+
+fn is_within(millis: u64, since: Option<Instant>, now: Instant) -> bool {
+    since.is_some_and(|since| now < since.plus_millis(millis))
 }
 
 impl Peers {
-    /// Records the time of the first call.
-    pub(super) fn note_start(&mut self, now: Instant) {
-        self.started_at.get_or_insert(now);
-    }
-
-    fn connect(&mut self, node: NodeId) {
-        self.connected.insert(node);
-        self.disconnected_at.remove(&node);
-        self.reported_at.remove(&node);
-    }
-
-    /// Records that a node has reported its disk or its clock.
-    pub(super) fn note_report(&mut self, node: NodeId, now: Instant) {
-        if !self.is_connected(node) {
-            self.reported_at.insert(node, now);
+    pub(super) fn new(me: NodeId, incarnation: Incarnation) -> Self {
+        Self {
+            me,
+            now: Instant(0),
+            stepped_at: None,
+            all: BTreeMap::new(),
+            connected: BTreeSet::new(),
+            verdicts: Verdicts::new(incarnation),
+            full_disks: 0,
+            own_disk_full_at: None,
+            stamp: Stamp {
+                incarnation,
+                epoch: 0,
+            },
+            needs_review: false,
+            changes: Vec::new(),
+            have_relays_changed: false,
+            outbox: Vec::new(),
+            lost_posts: 0,
         }
     }
 
-    /// Removes and returns a node whose reports have expired.
-    fn take_expired_reporter(&mut self, now: Instant) -> Option<NodeId> {
-        let mut reports = self.reported_at.iter();
-        let (&node, _) =
-            reports.find(|(_, at)| at.plus_millis(UNCONNECTED_REPORT_MILLIS) <= now)?;
-        self.reported_at.remove(&node);
-        Some(node)
+    /// Begins a step.
+    #[inline]
+    pub(super) fn advance(&mut self, real: Instant) {
+        self.now = self.time_at(real);
+        self.stepped_at = Some(real);
     }
 
-    fn disconnect(&mut self, node: NodeId, now: Instant) {
-        if self.connected.remove(&node) {
-            self.disconnected_at.insert(node, now);
+    /// A lane with a peer steps at every heartbeat, so the rest of a longer gap was a pause.
+    #[inline]
+    fn time_at(&self, real: Instant) -> Instant {
+        let elapsed = self.stepped_at.map_or(0, |at| real.micros_since(at));
+        let running = match self.connected.is_empty() {
+            true => elapsed,
+            false => elapsed.min(1000 * LINK_SILENCE_MILLIS),
+        };
+        Instant(self.now.0 + running)
+    }
+
+    fn peer(&mut self, node: NodeId) -> &mut Peer {
+        self.all.entry(node).or_insert_with(|| Peer {
+            stamps: Stamps::new(self.stamp),
+            ..Peer::default()
+        })
+    }
+
+    fn nodes_where(&self, is_wanted: impl Fn(&Peer) -> bool) -> Vec<NodeId> {
+        let peers = self.all.iter().filter(|(_, peer)| is_wanted(peer));
+        peers.map(|(node, _)| *node).collect()
+    }
+
+    /// Keeps a record of each member and each node in contact, and requests a review of the routes.
+    pub(super) fn tick(&mut self, members: &BTreeSet<NodeId>) {
+        let (me, now) = (self.me, self.now);
+        self.all.retain(|node, peer| {
+            peer.path.is_reachable()
+                || peer.disk.is_some()
+                || members.contains(node)
+                || now < peer.heard_at.plus_millis(EVIDENCE_MILLIS)
+        });
+        for node in members.iter().filter(|it| **it != me) {
+            self.peer(*node);
         }
+        self.needs_review = true;
     }
 
     #[inline]
@@ -75,171 +176,53 @@ impl Peers {
         self.connected.is_empty()
     }
 
-    /// Whether a node has been disconnected or silent for [`DECLARE_DOWN_MILLIS`].
-    /// `last_received_at` is the time of its last message.
-    pub(super) fn is_down(
-        &self,
-        node: NodeId,
-        last_received_at: Option<Instant>,
-        now: Instant,
-    ) -> bool {
-        let since = match last_received_at.filter(|_| self.is_connected(node)) {
-            Some(last_received_at) => Some(last_received_at),
-            None => self.disconnected_at.get(&node).copied().or(self.started_at),
+    fn is_absent_for(&self, node: NodeId, millis: u64, now: Instant) -> bool {
+        match self.all.get(&node) {
+            Some(peer) => peer.is_absent_for(millis, now),
+            None => Instant(0).plus_millis(millis) <= now,
+        }
+    }
+
+    /// Whether the node is connected and not suspected.
+    pub(super) fn is_responsive(&self, node: NodeId) -> bool {
+        self.is_connected(node) && !self.is_suspected(node)
+    }
+
+    fn is_suspected(&self, node: NodeId) -> bool {
+        self.is_absent_for(node, SUSPECT_MILLIS, self.now)
+    }
+
+    pub(super) fn is_down(&self, node: NodeId) -> bool {
+        self.is_absent_for(node, DECLARE_DOWN_MILLIS, self.now)
+    }
+
+    /// Like [`Self::is_down`], at a real time between two steps.
+    pub(super) fn is_down_at(&self, node: NodeId, real: Instant) -> bool {
+        self.is_absent_for(node, DECLARE_DOWN_MILLIS, self.time_at(real))
+    }
+
+    /// The unconnected nodes whose reports of their disks and clocks are outdated. Such a report
+    /// either precedes the connection, or was in flight when its node died.
+    pub(super) fn unheard(&self) -> Vec<NodeId> {
+        self.nodes_where(|peer| {
+            !peer.path.is_reachable() && peer.heard_at.plus_millis(DECLARE_DOWN_MILLIS) <= self.now
+        })
+    }
+
+    /// The snapshot that readiness, safe stops and health read, at a real time between two steps.
+    pub(super) fn status(&self, real: Instant) -> PeerStatus {
+        let connected = self.connected.iter().copied();
+        let reached = BTreeSet::from_iter(connected.filter(|it| !self.is_down_at(*it, real)));
+        let is_direct = |node: &NodeId| {
+            self.all.get(node).is_some_and(|it| it.path.via.is_none()) && !self.doubts_link(*node)
         };
-        since.is_some_and(|since| since.plus_millis(DECLARE_DOWN_MILLIS) <= now)
-    }
-}
-
-impl<M: Machine, T: Copy> Lane<M, T> {
-    /// Whether a node has been disconnected or silent for longer than any lease lasts.
-    #[must_use]
-    pub fn is_down(&self, node: NodeId, now: Instant) -> bool {
-        self.peers
-            .is_down(node, self.row_sync.last_received_at(node), now)
-    }
-
-    /// The nodes to which this node can send, directly or through a relay.
-    #[must_use]
-    pub fn reachable(&self) -> &BTreeSet<NodeId> {
-        self.peers.connected()
-    }
-
-    /// The relay of each peer whose direct link is not in use.
-    #[must_use]
-    pub fn relays(&self) -> BTreeMap<NodeId, NodeId> {
-        self.routes.relays()
-    }
-
-    pub(super) fn set_link(&mut self, node: NodeId, is_linked: bool, now: Instant) {
-        self.routes.set_link(node, is_linked);
-        self.apply_route_changes(now);
-    }
-
-    /// Watches the routes to the other members of shard 0.
-    pub(super) fn tick_routes(&mut self, now: Instant) {
-        let members = self.rows[DEFINITIONS].consensus().members().nodes();
-        let others = Vec::from_iter(members.filter(|node| *node != self.options.node));
-        self.routes.tick(&others, now);
-    }
-
-    pub(super) fn review_routes(&mut self, now: Instant) {
-        if !self.routes.needs_review() || self.lifecycle.is_stopped() || broken!("no_relay") {
-            return;
+        PeerStatus {
+            direct: reached.iter().copied().filter(is_direct).collect(),
+            reached,
+            full: self.recently_full().collect(),
+            suspected: self.verdicts.failing_peers().collect(),
+            unsteady: self.verdicts.unsteady().clone(),
+            is_stopping: self.report().is_stopping,
         }
-        if self.routes.review(now) {
-            self.ticker.require_next();
-        }
-        self.apply_route_changes(now);
-    }
-
-    pub(super) fn apply_route_changes(&mut self, now: Instant) {
-        for (node, change) in self.routes.take_changes() {
-            match change {
-                RouteChange::Connected => self.connected(node, now),
-                RouteChange::Rerouted if broken!("reroute_not_resent") => {}
-                RouteChange::Rerouted => self.rerouted(node, now),
-                RouteChange::Disconnected => self.disconnected(node, now),
-            }
-        }
-    }
-
-    /// Repeats the messages that the previous route may have lost.
-    fn rerouted(&mut self, node: NodeId, now: Instant) {
-        let last_received_at = self.row_sync.last_received_at(node);
-        self.forget_messages_in_flight(node);
-        self.connected(node, now);
-        // A new route must not postpone the time at which a silent node is declared down.
-        self.row_sync
-            .note_message(node, last_received_at.unwrap_or(now));
-        self.lease_renewals.repeat();
-        self.ticker.require_next();
-    }
-
-    fn forget_messages_in_flight(&mut self, node: NodeId) {
-        self.transfers.disconnected(node);
-        self.definitions_lease.disconnected(node);
-        self.queues.iter_mut().for_each(|it| it.disconnected(node));
-        self.rows.iter_mut().for_each(|it| it.disconnected(node));
-    }
-
-    /// Handles a new route. Earlier messages may have been lost, so they are repeated (rule 15).
-    fn connected(&mut self, node: NodeId, now: Instant) {
-        if self.peers.is_empty() {
-            self.lease_renewals.start(now);
-        }
-        self.peers.connect(node);
-        self.store.log.retry_lost_bodies();
-        self.repairs.node_connected(now);
-        self.ticker.wake();
-        self.disks.report_again();
-        let mail = &mut self.store.mail;
-        for replica in &mut self.queues {
-            replica.connected(node, mail);
-            self.dirty.insert(replica.shard());
-        }
-        self.rows[DEFINITIONS].connected(node, mail);
-        self.dirty.insert(ShardId::DEFINITIONS);
-        self.host_connected(node);
-        self.start_row_feed(node, now);
-        self.routes.repeat_post_report(node);
-    }
-
-    /// Drops the reports that arrived after their node's disconnection.
-    pub(super) fn expire_reports(&mut self, now: Instant) {
-        while let Some(node) = self.peers.take_expired_reporter(now) {
-            self.forget_reports(node);
-            self.transfers.disconnected(node);
-        }
-    }
-
-    fn forget_reports(&mut self, node: NodeId) {
-        self.disks.update(node, None);
-        self.clock.forget(node);
-    }
-
-    fn disconnected(&mut self, node: NodeId, now: Instant) {
-        self.peers.disconnect(node, now);
-        self.forget_reports(node);
-        self.forget_messages_in_flight(node);
-        self.row_sync.disconnected(node);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn node_is_down_a_timeout_after_the_start_its_last_message_or_its_disconnection() {
-        let (node, at) = (NodeId(2), |millis| Instant(0).plus_millis(millis));
-        let assert_absent_since = |peers: &Peers, last_received_at, since| {
-            assert!(!peers.is_down(node, last_received_at, at(since + DECLARE_DOWN_MILLIS - 1)));
-            assert!(peers.is_down(node, last_received_at, at(since + DECLARE_DOWN_MILLIS)));
-        };
-        let mut peers = Peers::default();
-        peers.note_start(at(10));
-        assert_absent_since(&peers, None, 10);
-        peers.connect(node);
-        assert_absent_since(&peers, Some(at(20)), 20);
-        peers.disconnect(node, at(30));
-        assert_absent_since(&peers, Some(at(20)), 30);
-    }
-
-    #[test]
-    fn report_expires_only_if_its_node_stays_unconnected_and_silent() {
-        let at = |millis| Instant(0).plus_millis(millis);
-        let [dead, connecting, connected, repeating] = [2, 3, 4, 5].map(NodeId);
-        let mut peers = Peers::default();
-        peers.connect(connected);
-        for node in [dead, connecting, connected, repeating] {
-            peers.note_report(node, at(0));
-        }
-        peers.connect(connecting);
-        peers.note_report(repeating, at(1_000));
-        let expiry = UNCONNECTED_REPORT_MILLIS;
-        assert_eq!(peers.take_expired_reporter(at(expiry - 1)), None);
-        assert_eq!(peers.take_expired_reporter(at(expiry)), Some(dead));
-        assert_eq!(peers.take_expired_reporter(at(expiry)), None);
     }
 }

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 
+use super::peers::{Arrival, Delivery};
 use super::repair::is_repair;
-use super::routes::{Arrival, Delivery};
 use super::run::transaction_result;
 use super::{Lane, queue_at, rows_at};
 use crate::ids::{Incarnation, Instant, NodeId, Now, ShardId, Term};
@@ -28,8 +28,8 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         if packet.ends.is_some() && self.lifecycle.is_stopped() {
             return;
         }
-        let delivery = self.routes.receive(arrival, packet, bytes, now.mono);
-        let lost = self.routes.take_lost_posts();
+        let delivery = self.peers.receive(arrival, packet, bytes);
+        let lost = self.peers.take_lost_posts();
         outputs.lost_posts = outputs.lost_posts.saturating_add(lost);
         self.apply_route_changes(now.mono);
         if let Some(delivery) = delivery {
@@ -46,7 +46,6 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         outputs: &mut Outputs<M::Effect, T>,
     ) {
         let from = delivery.from;
-        self.row_sync.note_message(from, now.mono);
         let mut messages = match peer_message::open_envelope(&delivery.envelope) {
             Ok(messages) => messages,
             Err(malformed) => {
@@ -107,7 +106,10 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 }
                 return;
             }
-            PeerMessage::Disk(report) => return self.receive_disk_report(from, report, now.mono),
+            PeerMessage::Disk(report) => {
+                self.disks.is_outdated |= self.peers.set_disk(from, Some(report));
+                return;
+            }
             PeerMessage::LeaseRequest { stamp, known } => {
                 return self.definitions_lease.receive_request(from, stamp, known);
             }

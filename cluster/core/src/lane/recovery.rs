@@ -26,11 +26,9 @@ use super::reconcile::Reconciler;
 use super::remote_queues::RemoteQueues;
 use super::remove_replica::ReplicaRemovals;
 use super::repair::Repairs;
-use super::routes::Routes;
 use super::row_catch_up::RowCatchUp;
 use super::row_sync::RowSync;
 use super::stalled_batches::StalledBatches;
-use super::steadiness::Steadiness;
 use super::store::SharedResources;
 use super::ticks::Ticker;
 use super::transfer::Transfers;
@@ -152,12 +150,10 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             dirty,
             ticker: Ticker::default(),
             heartbeats: Heartbeats::default(),
-            peers: Peers::default(),
-            routes: Routes::new(options.node, options.incarnation),
+            peers: Peers::new(options.node, options.incarnation),
             clock: WallClock::default(),
             lease_renewals: LeaseRenewals::default(),
             disks: Disks::default(),
-            steadiness: Steadiness::new(options.node, options.incarnation),
             row_sync: RowSync::new(options.incarnation),
             row_fetches: RowFetches::new(options.incarnation),
             row_catch_up: RowCatchUp::default(),

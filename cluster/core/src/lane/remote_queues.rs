@@ -27,20 +27,10 @@ use crate::members::GAP_NOTICES_SINCE;
 use crate::origin::{self, Origin};
 use crate::peer_message::PeerMessage;
 use crate::replica::{Replica, State};
-use crate::timing::DECLARE_DOWN_MILLIS;
 
 /// The number of low bits in an origin's incarnation that hold `RemoteQueues::created`. They give
 /// each client of a host its own incarnation.
 const CLIENT_BITS: u32 = 24;
-/// For this long, a node that doubts its own network keeps its requests for a host that is down.
-const DOUBT_MILLIS_MAX: u64 = 10_000;
-
-/// The latest period in which this node's own network could explain the silence of a host.
-#[derive(Clone, Copy, Default)]
-struct Doubt {
-    since: Instant,
-    until: Instant,
-}
 
 /// This node's clients of other nodes' unlogged queues, by host.
 pub(super) struct RemoteQueues<M: Machine, T> {
@@ -49,7 +39,6 @@ pub(super) struct RemoteQueues<M: Machine, T> {
     batches: RemoteBatches<T>,
     /// The number of clients that were ever created.
     created: u64,
-    doubt: Doubt,
     /// The buffer for effects that a replica requires. It is empty between steps.
     emitted: Vec<M::Effect>,
 }
@@ -60,7 +49,6 @@ impl<M: Machine, T> Default for RemoteQueues<M, T> {
             by_host: BTreeMap::new(),
             batches: RemoteBatches::default(),
             created: 0,
-            doubt: Doubt::default(),
             emitted: Vec::new(),
         }
     }
@@ -150,13 +138,12 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             .batches
             .add(node, Some(ticket), copies, now.mono);
         if self.lifecycle.is_running()
-            && !self.is_lost(node, now.mono)
+            && !self.is_lost(node)
             && self.send_gap_notices(node, now, outputs)
             && self.remote_queues_of(node).push(batch, id, now)
         {
             self.dirty.insert(ShardId::queues_of(node));
-            if self.remote_queues.batches.is_late(node, now.mono) && self.may_blame_hosts(now.mono)
-            {
+            if self.remote_queues.batches.is_late(node, now.mono) && self.may_blame_hosts() {
                 self.remote_queues
                     .batches
                     .report_late(node, now.mono, outputs);
@@ -216,66 +203,33 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         outputs: &mut Outputs<M::Effect, T>,
     ) {
         let host = batch.0;
-        let failure = match self.is_down(host, now) || self.remote_queues.batches.is_late(host, now)
-        {
-            true => self.cause_of_silence(host, now),
-            false => Progress::SenderFailed,
-        };
+        let failure =
+            match self.peers.is_down(host) || self.remote_queues.batches.is_late(host, now) {
+                true => self.cause_of_silence(host),
+                false => Progress::SenderFailed,
+            };
         self.remote_queues
             .batches
             .finish(batch, failure, now, outputs);
     }
 
-    /// Whether this node hears a majority, and loses no packets on the way to it.
-    fn has_good_network(&self, now: Instant) -> bool {
-        // A partitioned node declares its peers down at slightly different times.
-        let soon = now.plus_millis(DECLARE_DOWN_MILLIS / 3);
-        let is_heard = |node| {
-            node == self.options.node
-                || !(self.is_down(node, soon) || self.routes.loses_packets(node, now))
-        };
-        let members = self.rows[DEFINITIONS].consensus().members();
-        members.is_quorum(|it| is_heard(it.node()))
-            && !self.steadiness.is_poorly_linked(self.options.node)
-    }
-
-    /// Extends the doubt, because a healthy host needs time to be heard once the network works.
-    fn review_network(&mut self, now: Instant) {
-        if !self.has_good_network(now) {
-            let doubt = &mut self.remote_queues.doubt;
-            if doubt.until <= now {
-                doubt.since = now;
-            }
-            doubt.until = now.plus_millis(DECLARE_DOWN_MILLIS);
-        }
-    }
-
     /// A node with a bad network would otherwise disconnect the subscribers of healthy nodes.
-    fn may_blame_hosts(&self, now: Instant) -> bool {
-        self.remote_queues.doubt.until <= now && self.has_good_network(now)
-    }
-
-    /// This node's own network cannot explain a silence that a majority observes.
-    fn may_blame(&self, host: NodeId, now: Instant) -> bool {
-        let agrees = |node| {
-            node == self.options.node
-                || (!self.is_down(node, now) && self.steadiness.witnesses_silence(node, host))
-        };
+    fn may_blame_hosts(&self) -> bool {
         let members = self.rows[DEFINITIONS].consensus().members();
-        self.may_blame_hosts(now)
-            || (self.is_down(host, now) && members.is_quorum(|it| agrees(it.node())))
+        self.peers.trusts_own_network(members)
     }
 
     /// Whether this node has stopped waiting for a host.
-    fn is_lost(&self, host: NodeId, now: Instant) -> bool {
-        let Doubt { since, until } = self.remote_queues.doubt;
-        let has_doubted_too_long = now < until && since.plus_millis(DOUBT_MILLIS_MAX) <= now;
-        self.is_down(host, now)
-            && (has_doubted_too_long || !self.lifecycle.is_running() || self.may_blame(host, now))
+    fn is_lost(&self, host: NodeId) -> bool {
+        self.peers.is_down(host)
+            && (self.peers.has_doubted_too_long()
+                || !self.lifecycle.is_running()
+                || self.cause_of_silence(host) == Progress::HostFailed)
     }
 
-    fn cause_of_silence(&self, host: NodeId, now: Instant) -> Progress {
-        match self.may_blame(host, now) {
+    fn cause_of_silence(&self, host: NodeId) -> Progress {
+        let members = self.rows[DEFINITIONS].consensus().members();
+        match self.peers.may_blame(host, members) {
             true => Progress::HostFailed,
             false => Progress::SenderFailed,
         }
@@ -292,7 +246,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         if !M::Client::is_of_session(&input) {
             return;
         }
-        if self.is_lost(node, now.mono) {
+        if self.is_lost(node) {
             outputs.effects.extend(M::Client::refuse(&input));
             return;
         }
@@ -434,18 +388,12 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     /// Runs the retransmission timers, and resets the hosts that are lost. Returns whether any host
     /// is in use.
     pub(super) fn tick_hosts(&mut self, now: Now, outputs: &mut Outputs<M::Effect, T>) -> bool {
-        self.review_network(now.mono);
         let gone = self.remote_queues.by_host.keys().copied();
-        let gone: Vec<_> = gone.filter(|node| self.is_lost(*node, now.mono)).collect();
+        let gone: Vec<_> = gone.filter(|node| self.is_lost(*node)).collect();
         for node in gone {
-            self.reset_host(
-                node,
-                self.cause_of_silence(node, now.mono),
-                now.mono,
-                outputs,
-            );
+            self.reset_host(node, self.cause_of_silence(node), now.mono, outputs);
         }
-        let may_blame_hosts = self.may_blame_hosts(now.mono);
+        let may_blame_hosts = self.may_blame_hosts();
         for (host, replica) in &mut self.remote_queues.by_host {
             if may_blame_hosts {
                 self.remote_queues

@@ -17,10 +17,7 @@ use crate::ids::{Instant, NodeId, Now, ShardId};
 use crate::machine::Machine;
 use crate::members;
 use crate::rows::{Change, RowGap, Transaction, Version, WaitFor, Write};
-use crate::timing::{IDLE_HEARTBEAT_MILLIS, KEEPALIVE_MILLIS};
 
-/// A node seems to be alive if one of its messages has arrived within this time.
-const HEARD_MILLIS: u64 = KEEPALIVE_MILLIS + IDLE_HEARTBEAT_MILLIS;
 /// The wait for a node that only seems to be alive. It can add to the time of a failover.
 const RESPONSE_MILLIS: u64 = 250;
 /// The wait for a link or a relay to a node with a lease, and to any node after this node's start.
@@ -115,7 +112,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             if wanted.is_some_and(|wanted| copied.includes(wanted)) {
                 continue;
             }
-            let is_overdue = self.rows_due_at(owner, wanted.is_some(), now) <= now;
+            let is_overdue = self.rows_due_at(owner, wanted.is_some()) <= now;
             let state = &mut self.row_catch_up;
             if is_overdue {
                 let router = self.options.node;
@@ -134,9 +131,8 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     }
 
     /// The end of the wait for a node's rows, which depends on the evidence that it is alive.
-    fn rows_due_at(&self, node: NodeId, has_responded: bool, now: Instant) -> Instant {
-        let heard_at = self.row_sync.last_received_at(node);
-        let is_heard = heard_at.is_some_and(|at| now < at.plus_millis(HEARD_MILLIS));
+    fn rows_due_at(&self, node: NodeId, has_responded: bool) -> Instant {
+        let is_heard = self.peers.is_responsive(node);
         let millis = match (self.definitions_lease.is_granted_to(node), is_heard) {
             (false, false) => 0,
             _ if has_responded => TRANSFER_MILLIS,

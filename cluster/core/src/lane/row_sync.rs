@@ -28,8 +28,6 @@ use crate::timing::KEEPALIVE_MILLIS;
 /// The position of the held responses to changes of unlogged rows that must reach all routing nodes
 /// ([`crate::rows::WaitFor::Routers`]). It follows the positions of `Lane::rows`.
 pub(super) const LOCAL_ROUTES: usize = 2;
-/// A gap of this length between two ticks means that this node was paused.
-const PAUSE_MILLIS: u64 = 1_000;
 
 /// Tracks which rows the other nodes have, and holds the responses that wait for them.
 pub(super) struct RowSync<T> {
@@ -55,7 +53,6 @@ pub(super) struct RowSync<T> {
     announced_version: Version,
     /// That version at the last tick, which has sent it to all peers.
     ticked_version: Version,
-    last_tick: Instant,
     propagated: Propagated,
     /// The next version of the definitions to count as propagated, and when this node had it.
     propagating: (Version, Instant),
@@ -64,8 +61,6 @@ pub(super) struct RowSync<T> {
 /// A node that is reachable directly or through a relay.
 struct Peer {
     feed: RowSender,
-    /// When the node's last envelope arrived.
-    last_received_at: Instant,
     /// When this node last sent the peer a keepalive.
     keepalive_at: Instant,
     /// The newest version of the definitions that this node has sent to the peer without a delay.
@@ -116,20 +111,8 @@ impl<T> RowSync<T> {
             urgent_version: Version(0),
             announced_version: Version(0),
             ticked_version: Version(0),
-            last_tick: Instant(0),
             propagated: Propagated::default(),
             propagating: (Version(0), Instant(0)),
-        }
-    }
-
-    /// When the last envelope of a reachable node arrived.
-    pub(super) fn last_received_at(&self, node: NodeId) -> Option<Instant> {
-        self.peers.get(&node).map(|peer| peer.last_received_at)
-    }
-
-    pub(super) fn note_message(&mut self, from: NodeId, now: Instant) {
-        if let Some(peer) = self.peers.get_mut(&from) {
-            peer.last_received_at = now;
         }
     }
 
@@ -188,7 +171,6 @@ impl<T> RowSync<T> {
         self.last_feed_id += 1;
         let peer = Peer {
             feed: RowSender::new(self.last_feed_id, rows),
-            last_received_at: now,
             keepalive_at: now,
             reported_version: self.announced_version,
             awaited_version: Version(0),
@@ -255,12 +237,7 @@ impl<T> RowSync<T> {
         now: Instant,
         mail: &mut Mail,
     ) {
-        let was_paused = self.last_tick.plus_millis(PAUSE_MILLIS) <= now;
-        self.last_tick = now;
         for (node, peer) in &mut self.peers {
-            if was_paused {
-                peer.last_received_at = now;
-            }
             if peer.keepalive_at.plus_millis(KEEPALIVE_MILLIS) <= now {
                 peer.keepalive_at = now;
                 mail.send_with_idle_heartbeat(*node, ShardId::LOCAL_DEFINITIONS, keepalive);
@@ -439,7 +416,6 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             }
             PeerMessage::Keepalive { version, shown } => {
                 self.clock.note_reading(from, shown, at);
-                self.peers.note_report(from, now.mono);
                 // The sender need not be a peer yet, because its link can connect before ours.
                 self.row_sync.peer_versions.insert(from, version);
             }
@@ -454,9 +430,9 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                     self.row_catch_up.receive_response(from, stamp, version);
                 }
             }
-            PeerMessage::Steadiness(report) => self.steadiness.receive(from, report),
+            PeerMessage::Steadiness(report) => self.peers.receive_report(from, report),
             PeerMessage::Post { bytes } => {
-                self.routes.note_received_post(from);
+                self.peers.note_received_post(from);
                 outputs.posts.push((from, bytes));
             }
             // These are never addressed to the shard of unlogged rows.

@@ -112,7 +112,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let fits = first.is_some_and(|it| !self.lacks_space_for(shard, &it.entry));
         if let Some(batch) = first.filter(|it| it.known > ours && it.until <= now.mono) {
             self.definitions_lag.note_missing(batch.known, now.mono);
-            if self.other_voter_has_definitions(shard, batch, now.mono)
+            if self.other_voter_has_definitions(shard, batch)
                 && now.mono < batch.until.plus_millis(TRANSFER_MILLIS)
             {
                 return false;
@@ -136,12 +136,12 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     }
 
     /// Without such a voter, the next leader could not store the batch either.
-    fn other_voter_has_definitions(&self, shard: ShardId, batch: &Batch, now: Instant) -> bool {
+    fn other_voter_has_definitions(&self, shard: ShardId, batch: &Batch) -> bool {
         self.queue_replica(shard).is_some_and(|replica| {
             let voters = replica.consensus().members().voters.iter();
             voters.map(|voter| voter.node()).any(|node| {
                 node != self.options.node
-                    && !self.is_down(node, now)
+                    && !self.peers.is_down(node)
                     && (node == batch.from || self.row_sync.version_of(node) >= batch.known)
             })
         })

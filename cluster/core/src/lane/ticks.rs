@@ -149,13 +149,10 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let Some(ticks) = self.ticker.due(now.mono) else {
             return;
         };
-        self.peers.note_start(now.mono);
-        self.expire_reports(now.mono);
+        self.tick_peers();
         self.review_disks(now.mono);
-        self.tick_routes(now.mono);
         self.record_commits(now.mono);
         self.tick_rows(now.mono);
-        self.tick_steadiness(now.mono);
         self.renew_definitions_lease(now.mono);
         self.renew_leases(now.mono, outputs);
         let mut tick = RaftTick {
@@ -172,7 +169,6 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         self.tick_queues(&mut tick, fitness, now);
         Replica::trim_batch_references(&mut self.queues, now.mono);
         self.review_reads();
-        self.scale_windows();
         self.request_check(outputs);
         self.ticker.schedule(now, tick.is_needed, tick.can_wait);
     }
@@ -184,7 +180,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let ours = self.store.definitions_version;
         let lacks_definitions = self.definitions_lag.lasts(ours, now.mono);
         let (peers, row_sync) = (&self.peers, &self.row_sync);
-        let is_down = |node| peers.is_down(node, row_sync.last_received_at(node), now.mono);
+        let is_down = |node| peers.is_down(node);
         let me = self.options.node;
         let is_ahead = |node| node != me && !is_down(node) && row_sync.version_of(node) > ours;
         for (replica, emitted) in self.queues.iter_mut().zip(&mut self.emitted) {

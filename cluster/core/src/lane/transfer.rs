@@ -124,7 +124,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             return;
         };
         self.transfers.last_receivers.insert(shard, to);
-        let is_full = self.disks.is_full(to.node());
+        let is_full = self.peers.has_full_disk(to.node());
         // A replica without disk space needs a recent checkpoint, from which it learns which
         // messages it can delete.
         let lacks_space = self.transfers.delays.remove(&(shard, to.node())).is_some() || is_full;
@@ -153,8 +153,8 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     /// Finds a replica that lacks entries which are no longer kept, or that lags with a full disk.
     /// Also returns this replica's applied index.
     fn next_receiver(&mut self, shard: ShardId, now: Instant) -> Option<(ReplicaId, Index)> {
-        let (disks, delays) = (&self.disks, &self.transfers.delays);
-        let may_pause = disks.any_is_full() || !delays.is_empty();
+        let (peers, delays) = (&self.peers, &self.transfers.delays);
+        let may_pause = peers.any_disk_is_full() || !delays.is_empty();
         let (applied, consensus) =
             with_replica!(self, shard, it => (it.applied().0, it.consensus_mut()))?;
         let wants = consensus.take_snapshot_wants();
@@ -165,7 +165,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             let is_below = |index: u64| consensus.matched(*to).is_some_and(|it| it.0 < index);
             let is_stopped = may_pause
                 && !shard.is_rows()
-                && (disks.is_full(to.node()) || delays.contains_key(&(shard, to.node())))
+                && (peers.has_full_disk(to.node()) || delays.contains_key(&(shard, to.node())))
                 && is_below(consensus.caught_up_index().0);
             // A replica that has caught up since Raft requested a snapshot is skipped, because it
             // would not respond to an offer.
@@ -381,7 +381,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             .active
             .get(&shard)
             .is_some_and(|it| it.index_min > Index(0));
-        if !self.disks.is_full(from) {
+        if !self.peers.has_full_disk(from) {
             self.transfers.delays.remove(&(shard, from));
         }
         let Some(consensus) = self.consensus(shard) else {

@@ -300,7 +300,7 @@ fn node_with_recently_failed_links_blames_a_host_that_the_majority_cannot_hear()
         net.input(router, Input::LinkRetransmitting { node });
     }
     net.pass(1_500);
-    assert!(net.lane(router).steadiness.is_poorly_linked(net.id(router)));
+    assert!(net.lane(router).peers.is_poorly_linked(net.id(router)));
     net.crash(host);
     net.propose_to(ShardId::queues_of(net.id(host)), router, 1, &[10]);
     net.pass(3_500);

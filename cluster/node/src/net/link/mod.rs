@@ -94,7 +94,7 @@ impl LinkOptions {
             message_bytes_limit: 528 << 20,
             connect_timeout: Duration::from_secs(2),
             handshake_timeout: Duration::from_secs(5),
-            silence_limit: Duration::from_secs(3),
+            silence_limit: Duration::from_millis(warren_cluster_core::timing::LINK_RESET_MILLIS),
             stop_timeout: Duration::from_secs(1),
             newcomer_grace: Duration::from_secs(10),
         }

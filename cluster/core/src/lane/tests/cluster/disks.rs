@@ -366,8 +366,8 @@ fn disk_report_that_arrives_after_its_node_has_died_is_forgotten() {
     cluster.nodes[small].disk.set_bytes_limit(600_000);
     cluster.publish(first, 400);
     let dead = cluster.nodes[small].id;
-    let report = cluster.lane(first).disks.report_of(dead).cloned();
-    assert!(cluster.lane(first).disks.is_full(dead));
+    let report = cluster.lane(first).peers.disk_of(dead).cloned();
+    assert!(cluster.lane(first).peers.has_full_disk(dead));
     cluster.crash(small);
     cluster.run(100);
     let now = cluster.now(first);
@@ -379,8 +379,8 @@ fn disk_report_that_arrives_after_its_node_has_died_is_forgotten() {
     lane.receive_shard_message(dead, shard, report, now, &mut Outputs::default());
     // So far, the node could also be about to reconnect.
     cluster.run(1_000);
-    assert!(cluster.lane(first).disks.is_full(dead));
+    assert!(cluster.lane(first).peers.has_full_disk(dead));
     cluster.run(8_000);
-    assert!(!cluster.lane(first).disks.is_full(dead));
+    assert!(!cluster.lane(first).peers.has_full_disk(dead));
     assert_eq!(cluster.lane(first).transfers.receiver(SHARD), None);
 }

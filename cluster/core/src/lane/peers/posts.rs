@@ -3,7 +3,7 @@
 //! The sender reports its total in the posts' traffic class, so the report arrives after them. Both
 //! ends count from zero when the other end restarts.
 
-use super::Routes;
+use super::Peers;
 use crate::ids::{Incarnation, NodeId};
 use crate::peer_message::packet::Signal;
 
@@ -16,7 +16,7 @@ pub(super) struct PostCounts {
     accounted: u64,
 }
 
-impl Routes {
+impl Peers {
     pub(in crate::lane) fn note_sent_post(&mut self, to: NodeId) {
         let posts = &mut self.peer(to).posts;
         posts.sent += 1;
@@ -40,7 +40,7 @@ impl Routes {
 
     pub(super) fn send_post_reports(&mut self) {
         let mut reports = Vec::new();
-        for (node, peer) in &mut self.peers {
+        for (node, peer) in &mut self.all {
             if std::mem::take(&mut peer.posts.is_report_due)
                 && let Some(receiver) = peer.incarnation
             {

@@ -9,32 +9,12 @@
 
 use std::collections::BTreeSet;
 
+use super::is_within;
 use crate::ids::{Instant, NodeId};
-use crate::timing::{DECLARE_DOWN_MILLIS, LINK_SILENCE_MILLIS, TICK_MILLIS_MIN};
-
-/// The interval at which an unanswered probe is repeated.
-const RETRY_MILLIS: u64 = 2 * TICK_MILLIS_MIN;
-/// Replaces [`RETRY_MILLIS`] for a peer that is down.
-const DOWN_RETRY_MILLIS: u64 = 1_000;
-/// The interval between rounds while a relay is in use.
-const ROUND_MILLIS: u64 = 4 * TICK_MILLIS_MIN;
-/// How long after the first response of a round the direct link may still respond.
-const LINK_GRACE_MILLIS: u64 = 60;
-/// The same time for the current relay. It is longer, because a relay is normally slower.
-const RELAY_GRACE_MILLIS: u64 = 6 * TICK_MILLIS_MIN;
-/// A relay is given up if the peer responds on no route for this long, like a silent link.
-const RELAY_TIMEOUT_MILLIS: u64 = 3_000;
-/// How long the link counts as broken after a report of a stalled connection.
-const STALL_MILLIS: u64 = 1_000;
-/// A retransmission during a longer silence shows an outage instead of packet loss.
-const OUTAGE_MILLIS: u64 = 1_000;
-/// How long the link counts as lossy after a retransmission.
-const LOSS_MILLIS: u64 = 2_000;
-/// How long a failed link must answer every probe. The time doubles with each further failure.
-const PROBATION_MILLIS: u64 = 5_000;
-const PROBATION_MILLIS_MAX: u64 = 80_000;
-/// A link's failures are forgotten after it has been in use for this long.
-const STEADY_MILLIS: u64 = 120_000;
+use crate::timing::{
+    DECLARE_DOWN_MILLIS, LINK_GRACE_MILLIS, LINK_PROBATION_MILLIS, LINK_RESET_MILLIS,
+    LINK_SILENCE_MILLIS, PROBE_MILLIS, SUSPECT_MILLIS,
+};
 
 #[derive(Debug, Default)]
 pub(super) struct Path {
@@ -43,7 +23,7 @@ pub(super) struct Path {
     /// This node's outgoing link is established.
     pub(super) is_linked: bool,
     /// When the last packet arrived on the direct control connection.
-    pub(super) heard_at: Option<Instant>,
+    pub(super) link_heard_at: Option<Instant>,
     /// When packet loss last stalled a connection. Probes may pass on another one nevertheless.
     pub(super) stalled_at: Option<Instant>,
     /// TCP has retransmitted since the peer's last packet on any route.
@@ -85,10 +65,6 @@ pub(super) struct Probe {
     pub(super) suspects_link: bool,
 }
 
-fn is_within(millis: u64, since: Option<Instant>, now: Instant) -> bool {
-    since.is_some_and(|since| now < since.plus_millis(millis))
-}
-
 impl Path {
     pub(super) fn is_reachable(&self) -> bool {
         self.is_linked || self.via.is_some()
@@ -96,7 +72,7 @@ impl Path {
 
     /// Whether the peer is worth trying as a relay to other nodes.
     pub(super) fn may_relay(&self, now: Instant) -> bool {
-        self.is_linked && is_within(DECLARE_DOWN_MILLIS, self.heard_at, now)
+        self.is_linked && is_within(DECLARE_DOWN_MILLIS, self.link_heard_at, now)
     }
 
     /// Whether a relay has just been in use because a working link failed, or the link is stalled.
@@ -106,13 +82,19 @@ impl Path {
     }
 
     pub(super) fn is_lossy(&self, now: Instant) -> bool {
-        is_within(LOSS_MILLIS, self.lossy_at, now)
+        is_within(DECLARE_DOWN_MILLIS, self.lossy_at, now)
     }
 
-    /// Records a packet from the peer on any route. The one before it arrived at `previous`.
+    /// Whether the direct link is in use, and has just lost packets.
+    pub(super) fn loses_packets(&self, now: Instant) -> bool {
+        self.via.is_none() && (self.has_retransmitted || self.is_lossy(now))
+    }
+
+    /// Records a packet from the peer on any route. The one before it arrived at `previous`. A
+    /// retransmission during a long silence shows an outage instead of packet loss.
     pub(super) fn note_packet(&mut self, previous: Instant, now: Instant) {
         let has_retransmitted = std::mem::take(&mut self.has_retransmitted);
-        if has_retransmitted && now < previous.plus_millis(OUTAGE_MILLIS) {
+        if has_retransmitted && now < previous.plus_millis(SUSPECT_MILLIS) {
             self.lossy_at = Some(now);
         }
     }
@@ -133,7 +115,7 @@ impl Path {
 
     /// Forgets the link's failures, because the peer's restart explains them.
     pub(super) fn forget_failures(&mut self) {
-        self.heard_at = None;
+        self.link_heard_at = None;
         self.worked_at = None;
         self.lossy_at = None;
         self.probation_millis = 0;
@@ -148,7 +130,7 @@ impl Path {
     }
 
     pub(super) fn is_stalled(&self, now: Instant) -> bool {
-        is_within(STALL_MILLIS, self.stalled_at, now)
+        is_within(SUSPECT_MILLIS, self.stalled_at, now)
     }
 
     /// Records a response. `is_stalled` describes the link on which it has arrived.
@@ -176,7 +158,7 @@ impl Path {
     fn suspects_link(&self, now: Instant) -> bool {
         !self.is_linked
             || self.is_stalled(now)
-            || !is_within(LINK_SILENCE_MILLIS, self.heard_at, now)
+            || !is_within(LINK_SILENCE_MILLIS, self.link_heard_at, now)
             || (self.via.is_some() && self.responsive_since.is_none())
     }
 
@@ -184,10 +166,10 @@ impl Path {
     pub(super) fn take_probe(&mut self, now: Instant) -> Option<Probe> {
         let suspects_link = self.suspects_link(now);
         let interval = match self.round {
-            Some(_) if self.is_searching(now) || self.is_suspected_by_peer => RETRY_MILLIS,
-            Some(_) => DOWN_RETRY_MILLIS,
-            None if self.via.is_some() => ROUND_MILLIS,
-            None if suspects_link || self.is_suspected_by_peer => RETRY_MILLIS,
+            Some(_) if self.is_searching(now) || self.is_suspected_by_peer => PROBE_MILLIS,
+            Some(_) => SUSPECT_MILLIS,
+            None if self.via.is_some() => 2 * PROBE_MILLIS,
+            None if suspects_link || self.is_suspected_by_peer => PROBE_MILLIS,
             None => return None,
         };
         if is_within(interval, self.probed_at, now) {
@@ -214,13 +196,14 @@ impl Path {
         let current = self.via;
         // A peer cannot respond before its own link has connected, so a link that begins to work
         // during a round must not be judged by that round.
-        let has_worked = is_within(RELAY_TIMEOUT_MILLIS, self.worked_at, now);
+        let has_worked = is_within(LINK_RESET_MILLIS, self.worked_at, now);
         if current.is_some() {
             self.relayed_at = now;
         } else if !self.suspects_link(now) && (has_worked || self.round.is_none()) {
             self.worked_at = Some(now);
         }
-        if self.relayed_at.plus_millis(STEADY_MILLIS) <= now {
+        let (shortest, longest) = LINK_PROBATION_MILLIS.into_inner();
+        if self.relayed_at.plus_millis(2 * longest) <= now {
             self.probation_millis = 0;
         }
         let Some(mut round) = self.round.take_if(|it| it.is_complete(current, now)) else {
@@ -242,9 +225,8 @@ impl Path {
         }
         let position = spread.checked_rem(round.relays.len())?;
         // A link that is merely the last to connect after a start or a partition has not failed.
-        if is_within(RELAY_TIMEOUT_MILLIS, self.worked_at.take(), now) {
-            self.probation_millis =
-                (2 * self.probation_millis).clamp(PROBATION_MILLIS, PROBATION_MILLIS_MAX);
+        if is_within(LINK_RESET_MILLIS, self.worked_at.take(), now) {
+            self.probation_millis = (2 * self.probation_millis).clamp(shortest, longest);
         }
         round.relays.into_iter().nth(position)
     }
@@ -253,10 +235,11 @@ impl Path {
 impl Round {
     fn is_complete(&self, current: Option<NodeId>, now: Instant) -> bool {
         let Some(first) = self.first_response_at else {
-            return current.is_some() && self.began_at.plus_millis(RELAY_TIMEOUT_MILLIS) <= now;
+            return current.is_some() && self.began_at.plus_millis(LINK_RESET_MILLIS) <= now;
         };
+        // The current relay gets more time than the link, because a relay is normally slower.
         if current.is_some_and(|it| !self.relays.contains(&it)) {
-            return first.plus_millis(RELAY_GRACE_MILLIS) <= now;
+            return first.plus_millis(LINK_SILENCE_MILLIS) <= now;
         }
         self.has_direct_response || first.plus_millis(LINK_GRACE_MILLIS) <= now
     }
@@ -268,7 +251,7 @@ mod tests {
 
     #[test]
     fn stall_is_a_failure_of_the_link_only_if_the_peer_is_heard_meanwhile() {
-        for (silence, expected) in [(OUTAGE_MILLIS - 1, true), (OUTAGE_MILLIS, false)] {
+        for (silence, expected) in [(SUSPECT_MILLIS - 1, true), (SUSPECT_MILLIS, false)] {
             let now = Instant(0).plus_millis(silence);
             let mut path = Path {
                 has_retransmitted: true,
@@ -278,7 +261,7 @@ mod tests {
             assert!(!path.has_failed(now));
             path.note_packet(Instant(0), now);
             assert_eq!(path.has_failed(now), expected);
-            assert!(!path.is_lossy(now.plus_millis(LOSS_MILLIS)));
+            assert!(!path.is_lossy(now.plus_millis(DECLARE_DOWN_MILLIS)));
         }
     }
 
@@ -294,7 +277,7 @@ mod tests {
             let mut path = Path {
                 is_linked: true,
                 is_suspected_by_peer: true,
-                heard_at,
+                link_heard_at: heard_at,
                 worked_at: heard_at,
                 ..Path::default()
             };
@@ -303,11 +286,11 @@ mod tests {
             path.note_response(probe.round, relay, false, start);
             // The peer's own link has connected too late for the direct response.
             let end = start.plus_millis(LINK_GRACE_MILLIS);
-            path.heard_at = Some(end);
+            path.link_heard_at = Some(end);
             path.via = path.choose(0, end);
             assert_eq!(path.via, relay);
 
-            let later = end.plus_millis(ROUND_MILLIS);
+            let later = end.plus_millis(2 * PROBE_MILLIS);
             let probe = path.take_probe(later).expect("is due");
             path.note_response(probe.round, relay, false, later);
             path.note_response(probe.round, None, false, later);
@@ -327,14 +310,14 @@ mod tests {
             let start = Instant(0);
             let probe = path.take_probe(start).expect("is due");
             path.note_response(probe.round, stalled, true, start);
-            let later = start.plus_millis(RETRY_MILLIS);
+            let later = start.plus_millis(PROBE_MILLIS);
             assert_eq!(path.choose(0, later), stalled);
             // Only a repeated probe tries other relays.
             assert_eq!(path.take_probe(later).map(|it| it.attempt), Some(1));
             if other.is_some() {
                 path.note_response(probe.round, other, false, later);
             }
-            let end = start.plus_millis(RELAY_GRACE_MILLIS);
+            let end = start.plus_millis(LINK_SILENCE_MILLIS);
             assert_eq!(path.choose(0, end), other.or(stalled));
         }
     }

@@ -1,0 +1,171 @@
+//! Routes all messages for a peer through a third node while the direct link does not work.
+
+use std::collections::BTreeMap;
+
+use super::Peers;
+use super::path::Probe;
+use crate::ids::NodeId;
+use crate::peer_message::packet::Signal;
+
+/// The maximum number of new relays that one probe tries. Its repetitions try the other nodes.
+const RELAYS_PROBED_MAX: usize = 8;
+
+/// A change that the rest of the lane must handle.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(in crate::lane) enum RouteChange {
+    Connected,
+    /// The peer stays reachable, but earlier messages to it may be lost.
+    Rerouted,
+    Disconnected,
+}
+
+impl Peers {
+    pub(in crate::lane) fn relays(&self) -> BTreeMap<NodeId, NodeId> {
+        let peers = self.all.iter();
+        peers
+            .filter_map(|(node, peer)| Some((*node, peer.path.via?)))
+            .collect()
+    }
+
+    /// Returns the relays if they have changed since the last call.
+    #[inline]
+    pub(in crate::lane) fn take_relays(&mut self) -> Option<BTreeMap<NodeId, NodeId>> {
+        std::mem::take(&mut self.have_relays_changed).then(|| self.relays())
+    }
+
+    #[inline]
+    pub(in crate::lane) fn take_changes(&mut self) -> Vec<(NodeId, RouteChange)> {
+        std::mem::take(&mut self.changes)
+    }
+
+    pub(super) fn is_linked(&self, node: NodeId) -> bool {
+        self.all.get(&node).is_some_and(|it| it.path.is_linked)
+    }
+
+    /// Records that this node's link to `node` was established or lost.
+    pub(in crate::lane) fn set_link(&mut self, node: NodeId, is_linked: bool) {
+        let path = &mut self.peer(node).path;
+        path.is_linked = is_linked;
+        path.restart_round();
+        match (path.via, is_linked) {
+            (None, true) => self.note_change(node, RouteChange::Connected),
+            (None, false) => self.note_change(node, RouteChange::Disconnected),
+            (Some(_), _) => {}
+        }
+        self.needs_review = true;
+        for other in self.nodes_where(|_| true) {
+            if other != node {
+                self.drop_relay(other, node);
+                self.signal(other, None, Signal::LinkChanged(node));
+            }
+        }
+    }
+
+    pub(in crate::lane) fn note_retransmission(&mut self, node: NodeId) {
+        self.peer(node).path.has_retransmitted = true;
+    }
+
+    pub(in crate::lane) fn note_stall(&mut self, node: NodeId) {
+        self.peer(node).path.stalled_at = Some(self.now);
+        self.needs_review = true;
+    }
+
+    /// Stops using `relay` for `node`, until a new probe has passed through it.
+    pub(super) fn drop_relay(&mut self, node: NodeId, relay: NodeId) {
+        let Some(peer) = self.all.get_mut(&node) else {
+            return;
+        };
+        peer.path.forget_response(relay);
+        if peer.path.via == Some(relay) {
+            peer.path.restart_round();
+            self.needs_review = true;
+            self.set_route(node, None);
+        }
+    }
+
+    pub(super) fn set_route(&mut self, node: NodeId, via: Option<NodeId>) {
+        self.stamp.epoch += 1;
+        let stamp = self.stamp;
+        let peer = self.peer(node);
+        let was_reachable = peer.path.is_reachable();
+        peer.stamps.begin_route(stamp);
+        peer.path.via = via;
+        let change = match (was_reachable, peer.path.is_reachable()) {
+            (_, false) => RouteChange::Disconnected,
+            (false, true) => RouteChange::Connected,
+            (true, true) => RouteChange::Rerouted,
+        };
+        self.note_change(node, change);
+        self.have_relays_changed = true;
+    }
+
+    fn note_change(&mut self, node: NodeId, change: RouteChange) {
+        let now = self.now;
+        match change {
+            RouteChange::Connected => {
+                self.connected.insert(node);
+                self.peer(node).heard_at = now;
+            }
+            // A new route must not postpone the time at which a silent node is declared down.
+            RouteChange::Rerouted => {}
+            RouteChange::Disconnected => {
+                if self.connected.remove(&node) {
+                    self.peer(node).disconnected_at = now;
+                }
+                // The peer may return at another place.
+                self.peer(node).distance.forget();
+            }
+        }
+        self.changes.push((node, change));
+    }
+
+    #[inline]
+    pub(in crate::lane) fn needs_review(&self) -> bool {
+        self.needs_review
+    }
+
+    /// Changes routes and sends probes. Returns true if the next tick must run on time.
+    pub(in crate::lane) fn review(&mut self) -> bool {
+        let now = self.now;
+        self.needs_review = false;
+        let mut is_searching = false;
+        for node in self.nodes_where(|_| true) {
+            // Both ends prefer the same relay, and different pairs prefer different ones.
+            let spread = self.me.0.wrapping_add(node.0) as usize;
+            let path = &mut self.peer(node).path;
+            let via = path.choose(spread, now);
+            if via != path.via {
+                self.set_route(node, via);
+            }
+            let path = &mut self.peer(node).path;
+            let probe = path.take_probe(now);
+            is_searching |= path.is_searching(now);
+            if let Some(probe) = probe {
+                self.send_probe(node, &probe, spread);
+            }
+        }
+        is_searching
+    }
+
+    fn send_probe(&mut self, node: NodeId, probe: &Probe, spread: usize) {
+        let signal = Signal::Probe {
+            round: probe.round,
+            suspects_link: probe.suspects_link,
+        };
+        self.signal(node, None, signal);
+        let current = self.peer(node).path.via;
+        if current.is_some() {
+            self.signal(node, current, signal);
+            if probe.attempt == 0 {
+                return;
+            }
+        }
+        let mut relays = self.nodes_where(|peer| peer.path.may_relay(self.now));
+        relays.retain(|relay| *relay != node && Some(*relay) != current);
+        let first = spread.wrapping_add(probe.attempt * RELAYS_PROBED_MAX) % relays.len().max(1);
+        relays.rotate_left(first);
+        for relay in relays.into_iter().take(RELAYS_PROBED_MAX) {
+            self.signal(node, Some(relay), signal);
+        }
+    }
+}
