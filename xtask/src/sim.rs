@@ -70,6 +70,7 @@ pub(crate) const BREAKS: &[(&str, Mode)] = &[
     ("acks_wait_behind_publishes", Mode::Partial),
     ("mqtt_alarm_refuses_wills", Mode::Partial),
     ("no_relay", Mode::Partial),
+    ("overdue_work_ignored", Mode::Partial),
     ("reroute_not_resent", Mode::Partial),
     ("quota_per_node", Mode::Quotas),
     ("quota_ignores_copies", Mode::Quotas),

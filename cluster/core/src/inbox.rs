@@ -66,8 +66,6 @@ pub enum Input<I, T> {
     Connected { node: NodeId },
     /// The link to this node is broken.
     Disconnected { node: NodeId },
-    /// Packet loss has stalled a connection to this node. The driver repeats this while it lasts.
-    LinkStalled { node: NodeId },
     /// TCP is retransmitting to this node after a timeout. The driver checks twice per second.
     LinkRetransmitting { node: NodeId },
     /// Creates an empty replica of the shard on this node, unless there is one already.

@@ -44,6 +44,9 @@ pub const LEAPS_SINCE: u32 = 2;
 /// The first cluster version whose nodes recognise a [`crate::machine::Machine::gap_notice`].
 pub const GAP_NOTICES_SINCE: u32 = 6;
 
+/// The first cluster version whose nodes can read large probes and the reasons of handovers.
+pub const HANDOVERS_SINCE: u32 = 6;
+
 /// Row kinds from this one upwards belong to the cluster.
 pub const KINDS_FIRST: u8 = 240;
 /// The cluster version that this build bootstraps, and the newest that it supports.

@@ -443,10 +443,6 @@ impl Cluster {
                     self.trace.note("retransmitting", to.0, other.0);
                     node.push(Input::LinkRetransmitting { node: other });
                 }
-                Event::Stalled(other) => {
-                    self.trace.note("stalled", to.0, other.0);
-                    node.push(Input::LinkStalled { node: other });
-                }
             }
         }
     }

@@ -46,8 +46,7 @@ impl<I, T> Input<I, T> {
             Self::Disk(_)
             | Self::Connected { .. }
             | Self::Disconnected { .. }
-            | Self::LinkRetransmitting { .. }
-            | Self::LinkStalled { .. } => true,
+            | Self::LinkRetransmitting { .. } => true,
             // A measurement of the free space must stay in order with the disk completions that
             // change that space.
             Self::FreeDisk { .. } | Self::FreeDiskLimit { .. } => true,

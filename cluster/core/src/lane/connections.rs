@@ -8,6 +8,7 @@ use super::{DEFINITIONS, Lane};
 use crate::broken;
 use crate::ids::{Instant, NodeId, ShardId};
 use crate::machine::Machine;
+use crate::members::HANDOVERS_SINCE;
 use crate::peer_message::PeerMessage;
 use crate::status::PeerStatus;
 
@@ -58,6 +59,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         }
         let members = self.rows[DEFINITIONS].consensus().members();
         let nodes = BTreeSet::from_iter(members.nodes());
+        self.peers.pads_probes = self.cluster_version() >= HANDOVERS_SINCE;
         self.peers.tick(&nodes);
         if self.peers.review_verdicts(&nodes) {
             let report = PeerMessage::Steadiness(self.peers.report().clone());

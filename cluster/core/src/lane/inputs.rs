@@ -53,7 +53,6 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 Input::Connected { node } => self.set_link(node, true, now.mono),
                 Input::Disconnected { node } => self.set_link(node, false, now.mono),
                 Input::LinkRetransmitting { node } => self.peers.note_retransmission(node),
-                Input::LinkStalled { node } => self.peers.note_stall(node),
                 Input::AddReplica { shard, replica } => self.add_replica(shard, replica)?,
                 Input::RemoveReplica { shard, replica } => self.remove_replica(shard, replica),
                 Input::Recover(recovery) => self.recover_shard(recovery, now)?,

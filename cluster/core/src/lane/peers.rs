@@ -11,6 +11,7 @@
 
 mod disks;
 mod distance;
+mod flow;
 mod history;
 mod packets;
 mod path;
@@ -23,6 +24,7 @@ mod verdicts;
 use std::collections::{BTreeMap, BTreeSet};
 
 use self::distance::Distance;
+use self::flow::Flow;
 use self::history::History;
 use self::packets::Stamps;
 pub(super) use self::packets::{Arrival, Delivery};
@@ -32,9 +34,12 @@ pub(super) use self::routes::RouteChange;
 use self::verdicts::Verdicts;
 use crate::ids::{Incarnation, Instant, NodeId};
 use crate::peer_message::packet::Stamp;
-use crate::peer_message::{DiskReport, Envelope};
+use crate::peer_message::{DiskReport, Envelope, TrafficClass};
 use crate::status::PeerStatus;
 use crate::timing::{DECLARE_DOWN_MILLIS, EVIDENCE_MILLIS, LINK_SILENCE_MILLIS, SUSPECT_MILLIS};
+
+/// The connections that carry work.
+const WORK_CLASSES: [TrafficClass; 2] = [TrafficClass::Data, TrafficClass::Effects];
 
 pub(super) struct Peers {
     me: NodeId,
@@ -52,6 +57,8 @@ pub(super) struct Peers {
 
     /// The stamp of the newest route to any peer.
     stamp: Stamp,
+    /// All nodes can read large probes.
+    pub(super) pads_probes: bool,
     needs_review: bool,
     changes: Vec<(NodeId, RouteChange)>,
     have_relays_changed: bool,
@@ -68,6 +75,8 @@ struct Peer {
     disconnected_at: Instant,
     incarnation: Option<Incarnation>,
     path: Path,
+    /// The work on the current route, in the order of `WORK_CLASSES`.
+    flows: [Flow; 2],
     stamps: Stamps,
     posts: PostCounts,
     distance: Distance,
@@ -85,6 +94,14 @@ impl Peer {
             false => self.heard_at.min(self.disconnected_at),
         };
         since.plus_millis(millis) <= now
+    }
+
+    /// The connection of the current route whose work is overdue.
+    fn overdue_class(&self, now: Instant) -> Option<TrafficClass> {
+        let overdue = self.flows.iter().position(|it| it.is_overdue(now));
+        overdue
+            .map(|at| WORK_CLASSES[at])
+            .filter(|_| !crate::broken!("overdue_work_ignored"))
     }
 }
 
@@ -107,6 +124,7 @@ impl Peers {
                 incarnation,
                 epoch: 0,
             },
+            pads_probes: false,
             needs_review: false,
             changes: Vec::new(),
             have_relays_changed: false,

@@ -7,11 +7,12 @@
 //! | 1 | The messages of an envelope without a header. |
 //! | 2 | The sender's incarnation, its route's epoch, and an envelope. |
 //! | 3 | The sender's incarnation, the kind of a [`Signal`] as one byte, and one or two words. |
+//! | | Padding follows the word of a large probe. |
 //! | 4 | The original sender, the final receiver, and a packet of layout 2 or 3. |
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 
-use super::{NOT_URGENT, TrafficClass, VERSION};
+use super::{NOT_URGENT, VERSION};
 use crate::ids::{Incarnation, NodeId};
 use crate::machine::Malformed;
 use crate::read;
@@ -25,6 +26,10 @@ const SUSPECTING_PROBE: u8 = 1;
 const RESPONSE: u8 = 2;
 const LINK_CHANGED: u8 = 3;
 const POSTS_SENT: u8 = 4;
+const LARGE_PROBE: u8 = 5;
+
+/// A large probe fills a packet even on a network with jumbo frames.
+const PADDING_BYTES: usize = 9_216;
 
 /// An envelope without messages, which only shows that its link works.
 pub(crate) const EMPTY_ENVELOPE: &[u8] = &[VERSION | NOT_URGENT];
@@ -50,6 +55,8 @@ pub(crate) enum Signal {
     /// Requests a response on the same route. If the sender `suspects_link`, the receiver tests the
     /// link too, because it cannot notice that its own messages are lost.
     Probe { round: u64, suspects_link: bool },
+    /// A probe that does not pass a route which drops large packets.
+    LargeProbe { round: u64 },
     /// The response to a probe.
     Response { round: u64 },
     /// The sender's link to this node was lost or established, so relayed envelopes may be lost.
@@ -59,14 +66,6 @@ pub(crate) enum Signal {
 }
 
 impl Signal {
-    pub(crate) fn class(self) -> TrafficClass {
-        match self {
-            // The total must not overtake the posts.
-            Self::PostsSent { .. } => TrafficClass::Data,
-            _ => TrafficClass::Control,
-        }
-    }
-
     pub(crate) fn encode(self, incarnation: Incarnation) -> Bytes {
         let (kind, word) = match self {
             Self::Probe {
@@ -74,6 +73,7 @@ impl Signal {
                 suspects_link: true,
             } => (SUSPECTING_PROBE, round),
             Self::Probe { round, .. } => (PROBE, round),
+            Self::LargeProbe { round } => (LARGE_PROBE, round),
             Self::Response { round } => (RESPONSE, round),
             Self::LinkChanged(node) => (LINK_CHANGED, node.0),
             Self::PostsSent { total, .. } => (POSTS_SENT, total),
@@ -84,6 +84,8 @@ impl Signal {
         bytes.put_u64_le(word);
         if let Self::PostsSent { receiver, .. } = self {
             bytes.put_u64_le(receiver.0);
+        } else if kind == LARGE_PROBE {
+            bytes.put_bytes(0, PADDING_BYTES);
         }
         bytes.into()
     }
@@ -96,6 +98,7 @@ impl Signal {
                 total: word,
                 receiver: Incarnation(read::u64(rest)?),
             }),
+            LARGE_PROBE if rest.len() == PADDING_BYTES => Ok(Self::LargeProbe { round: word }),
             _ if !rest.is_empty() => Err("unexpected bytes after the signal"),
             PROBE | SUSPECTING_PROBE => Ok(Self::Probe {
                 round: word,
@@ -188,6 +191,7 @@ mod tests {
         for signal in [
             probe(false),
             probe(true),
+            Signal::LargeProbe { round: 5 },
             Signal::Response { round: 5 },
             Signal::LinkChanged(NodeId(3)),
             Signal::PostsSent {

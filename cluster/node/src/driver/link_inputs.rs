@@ -94,10 +94,6 @@ where
         self.put(Input::LinkRetransmitting { node: peer });
     }
 
-    fn stalled(&self, peer: NodeId) {
-        self.put(Input::LinkStalled { node: peer });
-    }
-
     fn refused(&self, _from: SocketAddr, why: &Refusal) {
         if let (Refusal::ClusterMismatch(sought), Some(shared)) = (why, self.shared.upgrade()) {
             shared.peers.sought.send_replace(Some(*sought));

@@ -51,7 +51,6 @@ pub(crate) enum Event {
     Connected(NodeId),
     Lost(NodeId),
     Retransmitting(NodeId),
-    Stalled(NodeId),
 }
 
 /// A fault that is tied to a particular message about a shard, for scenarios that need exact
@@ -111,6 +110,18 @@ pub(crate) struct Net {
     pub(crate) bytes_per_second: Option<u64>,
 }
 
+/// The faults of one direction of a link.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Impairment {
+    pub(crate) is_blocked: bool,
+    /// The number of packets per 1,000 that are lost, and that TCP sends again.
+    pub(crate) loss_permille: u64,
+    /// The bandwidth of each connection.
+    pub(crate) bytes_per_second: Option<u64>,
+    /// A larger message stalls its connection, as on a path that silently drops large packets.
+    pub(crate) packet_bytes_max: Option<usize>,
+}
+
 #[derive(Debug, Default)]
 struct DirectedLink {
     /// If the link is connected, the incarnation of its receiver.
@@ -119,6 +130,10 @@ struct DirectedLink {
     blocked: bool,
     /// The number of packets per 1,000 that are lost, and that TCP sends again.
     loss_permille: u64,
+    bytes_per_second: Option<u64>,
+    /// When each connection has sent its backlog at that rate.
+    busy_until: [u64; CLASSES],
+    packet_bytes_max: Option<usize>,
     retransmissions: Retransmissions,
     /// The additional delay of every message, by traffic class.
     slow_micros: [u64; CLASSES],
@@ -154,6 +169,7 @@ impl DirectedLink {
 
     fn end_delays(&mut self) {
         self.slow_micros = [0; CLASSES];
+        self.busy_until = [0; CLASSES];
         self.cue = None;
         // Deliver the delayed messages now, because new messages would wait behind them.
         for (at, _) in self.queues.iter_mut().flatten() {
@@ -167,6 +183,7 @@ impl DirectedLink {
         self.up = None;
         self.retransmissions = Retransmissions::default();
         self.unsent = SendQueues::default();
+        self.busy_until = [0; CLASSES];
         self.notice_at = None;
         self.dial_at = now + rng.below(REDIAL_MICROS);
         for queue in &mut self.queues {
@@ -196,11 +213,15 @@ impl Net {
         }
     }
 
-    /// Sets whether one direction of a link is blocked, and its packet loss.
-    pub(crate) fn impair(&mut self, ends: (NodeId, NodeId), blocked: bool, loss_permille: u64) {
+    pub(crate) fn impair(&mut self, ends: (NodeId, NodeId), impairment: Impairment) {
         if let Some(link) = self.links.get_mut(&ends) {
-            link.blocked = blocked;
-            link.loss_permille = loss_permille;
+            if link.bytes_per_second.is_some() && impairment.bytes_per_second.is_none() {
+                link.end_delays();
+            }
+            link.blocked = impairment.is_blocked;
+            link.loss_permille = impairment.loss_permille;
+            link.bytes_per_second = impairment.bytes_per_second;
+            link.packet_bytes_max = impairment.packet_bytes_max;
         }
     }
 
@@ -333,7 +354,11 @@ impl Net {
         link.retransmissions
             .add(class, now + RETRANSMIT_MICROS..sent_at);
         let delay = self.fixed_delay_micros.unwrap_or(DELAY_MICROS + delay);
-        let at = sent_at + delay + link.slow_micros[class];
+        if let Some(rate) = link.bytes_per_second {
+            let micros = envelope.len() as u64 * 1_000_000 / rate;
+            link.busy_until[class] = link.busy_until[class].max(now) + micros;
+        }
+        let at = sent_at.max(link.busy_until[class]) + delay + link.slow_micros[class];
         link.queues[class].push_back((at, envelope));
     }
 
@@ -403,7 +428,8 @@ impl Net {
             if self.bytes_per_second.is_some() {
                 continue;
             }
-            let due = |message: &mut (u64, Bytes)| arrives && message.0 <= now;
+            let bytes_max = link.packet_bytes_max.unwrap_or(usize::MAX);
+            let due = |it: &mut (u64, Bytes)| arrives && it.0 <= now && it.1.len() <= bytes_max;
             for (class, queue) in TrafficClass::ALL.into_iter().zip(&mut link.queues) {
                 while let Some((_, envelope)) = queue.pop_front_if(due) {
                     events.push((

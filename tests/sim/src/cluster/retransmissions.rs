@@ -3,7 +3,6 @@
 use std::ops::Range;
 
 use warren_cluster_core::ids::NodeId;
-use warren_cluster_core::peer_message::TrafficClass;
 
 use super::bandwidth::CLASSES;
 use super::net::Event;
@@ -15,7 +14,6 @@ const CHECK_MICROS: u64 = 500_000;
 pub(super) struct Retransmissions {
     /// For each lost packet of a traffic class, the time from its first timeout to its arrival.
     periods: [Vec<Range<u64>>; CLASSES],
-    was_retransmitting: [bool; CLASSES],
     check_at: u64,
 }
 
@@ -33,16 +31,11 @@ impl Retransmissions {
             return events;
         }
         self.check_at = now + CHECK_MICROS;
-        for (at, class) in TrafficClass::ALL.into_iter().enumerate() {
-            self.periods[at].retain(|it| now < it.end);
-            let is_retransmitting = self.periods[at].iter().any(|it| it.contains(&now));
-            if is_retransmitting {
+        for periods in &mut self.periods {
+            periods.retain(|it| now < it.end);
+            if periods.iter().any(|it| it.contains(&now)) {
                 events.push(Event::Retransmitting(to));
-                if self.was_retransmitting[at] && class != TrafficClass::Control {
-                    events.push(Event::Stalled(to));
-                }
             }
-            self.was_retransmitting[at] = is_retransmitting;
         }
         events
     }

@@ -8,11 +8,14 @@
 
 use bytes::Bytes;
 
-use super::Peers;
 use super::posts::PostCounts;
+use super::{Peers, WORK_CLASSES};
 use crate::ids::{Incarnation, Instant, NodeId};
 use crate::peer_message::packet::{Content, EMPTY_ENVELOPE, Packet, Signal, Stamp, relay_header};
 use crate::peer_message::{Envelope, HeartbeatRound, TrafficClass, can_wait};
+
+/// The bit that tells a mark from the number of a round. The lowest bit selects the mark's flow.
+const MARK: u64 = 1 << 63;
 
 /// How a packet has arrived.
 #[derive(Clone, Copy)]
@@ -55,9 +58,29 @@ impl Stamps {
 
 impl Peers {
     pub(super) fn signal(&mut self, node: NodeId, via: Option<NodeId>, signal: Signal) {
+        self.signal_on(TrafficClass::Control, node, via, signal);
+    }
+
+    pub(super) fn signal_on(
+        &mut self,
+        class: TrafficClass,
+        node: NodeId,
+        via: Option<NodeId>,
+        signal: Signal,
+    ) {
         let mut parts = Vec::from_iter(via.map(|_| relay_header(self.me, node)));
         parts.push(signal.encode(self.stamp.incarnation));
-        self.send_directly(via.unwrap_or(node), signal.class(), parts);
+        self.send_directly(via.unwrap_or(node), class, parts);
+    }
+
+    /// Sends a mark of the flow at this position. On the wire it is a probe.
+    pub(super) fn send_mark(&mut self, node: NodeId, at: usize, mark: u64) {
+        let signal = Signal::Probe {
+            round: MARK | mark << 1 | at as u64,
+            suspects_link: false,
+        };
+        let via = self.peer(node).path.via;
+        self.signal_on(WORK_CLASSES[at], node, via, signal);
     }
 
     fn send_directly(&mut self, to: NodeId, class: TrafficClass, parts: Vec<Bytes>) {
@@ -87,14 +110,24 @@ impl Peers {
                 }
             }
         }
+        let now = self.now;
         for envelope in &mut mail[first..] {
-            let peer = self.peer(envelope.to);
+            let node = envelope.to;
+            let peer = self.peer(node);
             let can_wait = envelope.parts.first().is_some_and(|it| can_wait(it));
             let header = peer.stamps.headers[usize::from(can_wait)].clone();
             envelope.parts.insert(0, header);
+            let flow = WORK_CLASSES.iter().position(|it| *it == envelope.class);
+            let mark = flow.filter(|_| peer.path.is_reachable()).and_then(|at| {
+                let bytes = envelope.parts.iter().map(Bytes::len).sum();
+                Some((at, peer.flows[at].add(bytes, now)?))
+            });
             if let Some(relay) = peer.path.via {
-                envelope.parts.insert(0, relay_header(self.me, envelope.to));
+                envelope.parts.insert(0, relay_header(self.me, node));
                 envelope.to = relay;
+            }
+            if let Some((at, mark)) = mark {
+                self.send_mark(node, at, mark);
             }
         }
         mail.append(&mut self.outbox);
@@ -176,6 +209,14 @@ impl Peers {
     ) {
         let now = self.now;
         match signal {
+            // Marks are frequent, and change no route.
+            Signal::Probe { round, .. } if round & MARK != 0 => {
+                return self.signal(from, via, Signal::Response { round });
+            }
+            Signal::Response { round } if round & MARK != 0 => {
+                let flow = &mut self.peer(from).flows[(round & 1) as usize];
+                return flow.note_response((round & !MARK) >> 1, now);
+            }
             Signal::Probe {
                 round,
                 suspects_link,
@@ -183,11 +224,9 @@ impl Peers {
                 self.signal(from, via, Signal::Response { round });
                 self.peer(from).path.is_suspected_by_peer |= suspects_link && via.is_some();
             }
+            Signal::LargeProbe { round } => self.signal(from, via, Signal::Response { round }),
             Signal::Response { round } if self.is_linked(via.unwrap_or(from)) => {
-                let is_stalled = self.peer(via.unwrap_or(from)).path.is_stalled(now);
-                self.peer(from)
-                    .path
-                    .note_response(round, via, is_stalled, now);
+                self.peer(from).path.note_response(round, via, now);
             }
             Signal::Response { .. } => {}
             Signal::LinkChanged(node) => self.drop_relay(node, from),

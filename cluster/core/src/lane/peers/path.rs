@@ -1,6 +1,8 @@
 //! Chooses the route to one peer: the direct link, or a relay.
 //!
-//! A *round* sends the same probe on several routes, and compares their responses.
+//! A *round* sends the same probe on several routes, and compares their responses. It begins when
+//! the link is silent, or when the work on the current route is overdue ([`super::flow`]). The probe
+//! then takes the connection of that work.
 //!
 //! Invariants:
 //! - A relay is chosen only if it has carried a response that the current route has not. A peer
@@ -11,6 +13,7 @@ use std::collections::BTreeSet;
 
 use super::is_within;
 use crate::ids::{Instant, NodeId};
+use crate::peer_message::TrafficClass;
 use crate::timing::{
     DECLARE_DOWN_MILLIS, LINK_GRACE_MILLIS, LINK_PROBATION_MILLIS, LINK_RESET_MILLIS,
     LINK_SILENCE_MILLIS, PROBE_MILLIS, SUSPECT_MILLIS,
@@ -24,8 +27,10 @@ pub(super) struct Path {
     pub(super) is_linked: bool,
     /// When the last packet arrived on the direct control connection.
     pub(super) link_heard_at: Option<Instant>,
-    /// When packet loss last stalled a connection. Probes may pass on another one nevertheless.
-    pub(super) stalled_at: Option<Instant>,
+    /// The connection of the current route whose work is overdue.
+    overdue: Option<TrafficClass>,
+    /// The connection on which the link has failed, unless that was by its silence.
+    failed_class: Option<TrafficClass>,
     /// TCP has retransmitted since the peer's last packet on any route.
     pub(super) has_retransmitted: bool,
     /// When the link last lost packets although the peer was running.
@@ -53,13 +58,12 @@ struct Round {
     has_direct_response: bool,
     /// The relays that have carried a response.
     relays: BTreeSet<NodeId>,
-    /// Those with a stalled connection are listed here instead, and are the last resort.
-    stalled_relays: BTreeSet<NodeId>,
 }
 
 /// A probe that is due.
 pub(super) struct Probe {
     pub(super) round: u64,
+    pub(super) class: TrafficClass,
     /// The number of earlier probes in the round.
     pub(super) attempt: usize,
     pub(super) suspects_link: bool,
@@ -75,10 +79,10 @@ impl Path {
         self.is_linked && is_within(DECLARE_DOWN_MILLIS, self.link_heard_at, now)
     }
 
-    /// Whether a relay has just been in use because a working link failed, or the link is stalled.
+    /// Whether a relay has just been in use because a working link failed, or packet loss stalls it.
     pub(super) fn has_failed(&self, now: Instant) -> bool {
         (self.probation_millis > 0 && now < self.relayed_at.plus_millis(DECLARE_DOWN_MILLIS))
-            || (self.is_stalled(now) && self.is_lossy(now))
+            || (self.via.is_none() && self.is_overdue() && self.is_lossy(now))
     }
 
     pub(super) fn is_lossy(&self, now: Instant) -> bool {
@@ -118,6 +122,7 @@ impl Path {
         self.link_heard_at = None;
         self.worked_at = None;
         self.lossy_at = None;
+        self.failed_class = None;
         self.probation_millis = 0;
     }
 
@@ -125,39 +130,32 @@ impl Path {
     pub(super) fn forget_response(&mut self, relay: NodeId) {
         if let Some(round) = &mut self.round {
             round.relays.remove(&relay);
-            round.stalled_relays.remove(&relay);
         }
     }
 
-    pub(super) fn is_stalled(&self, now: Instant) -> bool {
-        is_within(SUSPECT_MILLIS, self.stalled_at, now)
+    pub(super) fn is_overdue(&self) -> bool {
+        self.overdue.is_some()
     }
 
-    /// Records a response. `is_stalled` describes the link on which it has arrived.
-    pub(super) fn note_response(
-        &mut self,
-        number: u64,
-        via: Option<NodeId>,
-        is_stalled: bool,
-        now: Instant,
-    ) {
-        if via.is_none() && is_stalled {
-            return;
+    pub(super) fn set_overdue(&mut self, class: Option<TrafficClass>) {
+        if self.overdue != class {
+            // The current round has probed another connection.
+            self.restart_round();
         }
+        self.overdue = class;
+    }
+
+    pub(super) fn note_response(&mut self, number: u64, via: Option<NodeId>, now: Instant) {
         if let Some(round) = self.round.as_mut().filter(|_| number == self.rounds) {
             round.first_response_at.get_or_insert(now);
             round.has_direct_response |= via.is_none();
-            if is_stalled {
-                round.stalled_relays.extend(via);
-            } else {
-                round.relays.extend(via);
-            }
+            round.relays.extend(via);
         }
     }
 
     fn suspects_link(&self, now: Instant) -> bool {
         !self.is_linked
-            || self.is_stalled(now)
+            || self.is_overdue()
             || !is_within(LINK_SILENCE_MILLIS, self.link_heard_at, now)
             || (self.via.is_some() && self.responsive_since.is_none())
     }
@@ -166,6 +164,8 @@ impl Path {
     pub(super) fn take_probe(&mut self, now: Instant) -> Option<Probe> {
         let suspects_link = self.suspects_link(now);
         let interval = match self.round {
+            // These probes are large, and the network may be slow.
+            Some(_) if self.is_overdue() => LINK_SILENCE_MILLIS,
             Some(_) if self.is_searching(now) || self.is_suspected_by_peer => PROBE_MILLIS,
             Some(_) => SUSPECT_MILLIS,
             None if self.via.is_some() => 2 * PROBE_MILLIS,
@@ -185,6 +185,10 @@ impl Path {
         round.attempts += 1;
         Some(Probe {
             round: self.rounds,
+            class: self
+                .overdue
+                .or(self.failed_class)
+                .unwrap_or(TrafficClass::Control),
             attempt: round.attempts - 1,
             suspects_link,
         })
@@ -202,13 +206,24 @@ impl Path {
         } else if !self.suspects_link(now) && (has_worked || self.round.is_none()) {
             self.worked_at = Some(now);
         }
-        let (shortest, longest) = LINK_PROBATION_MILLIS.into_inner();
-        if self.relayed_at.plus_millis(2 * longest) <= now {
+        if self.relayed_at.plus_millis(2 * LINK_PROBATION_MILLIS.end()) <= now {
             self.probation_millis = 0;
         }
-        let Some(mut round) = self.round.take_if(|it| it.is_complete(current, now)) else {
+        let Some(round) = self.round.take_if(|it| it.is_complete(current, now)) else {
             return current;
         };
+        let overdue = self.overdue.take();
+        let via = self.route_after(&round, spread, now);
+        self.failed_class = match current {
+            Some(_) => self.failed_class.or(overdue),
+            None => overdue,
+        };
+        self.failed_class.take_if(|_| via.is_none());
+        via
+    }
+
+    fn route_after(&mut self, round: &Round, spread: usize, now: Instant) -> Option<NodeId> {
+        let current = self.via;
         if round.has_direct_response {
             let since = *self.responsive_since.get_or_insert(now);
             if current.is_none() || since.plus_millis(self.probation_millis) <= now {
@@ -217,18 +232,16 @@ impl Path {
         } else {
             self.responsive_since = None;
         }
-        if round.relays.is_empty() {
-            round.relays = round.stalled_relays;
-        }
         if current.is_some_and(|it| round.relays.contains(&it)) {
             return current;
         }
         let position = spread.checked_rem(round.relays.len())?;
         // A link that is merely the last to connect after a start or a partition has not failed.
         if is_within(LINK_RESET_MILLIS, self.worked_at.take(), now) {
+            let (shortest, longest) = LINK_PROBATION_MILLIS.into_inner();
             self.probation_millis = (2 * self.probation_millis).clamp(shortest, longest);
         }
-        round.relays.into_iter().nth(position)
+        round.relays.iter().nth(position).copied()
     }
 }
 
@@ -255,7 +268,7 @@ mod tests {
             let now = Instant(0).plus_millis(silence);
             let mut path = Path {
                 has_retransmitted: true,
-                stalled_at: Some(now),
+                overdue: Some(TrafficClass::Data),
                 ..Path::default()
             };
             assert!(!path.has_failed(now));
@@ -283,7 +296,7 @@ mod tests {
             };
             assert_eq!(path.choose(0, start), None);
             let probe = path.take_probe(start).expect("is due");
-            path.note_response(probe.round, relay, false, start);
+            path.note_response(probe.round, relay, start);
             // The peer's own link has connected too late for the direct response.
             let end = start.plus_millis(LINK_GRACE_MILLIS);
             path.link_heard_at = Some(end);
@@ -292,33 +305,28 @@ mod tests {
 
             let later = end.plus_millis(2 * PROBE_MILLIS);
             let probe = path.take_probe(later).expect("is due");
-            path.note_response(probe.round, relay, false, later);
-            path.note_response(probe.round, None, false, later);
+            path.note_response(probe.round, relay, later);
+            path.note_response(probe.round, None, later);
             assert_eq!(path.choose(0, later), relay.filter(|_| expected));
             assert_eq!(path.has_failed(later), expected, "{heard_at:?}");
         }
     }
 
     #[test]
-    fn stalled_relay_is_replaced_only_if_another_one_responds() {
-        let stalled = Some(NodeId(2));
-        for other in [None, Some(NodeId(3))] {
-            let mut path = Path {
-                via: stalled,
-                ..Path::default()
-            };
-            let start = Instant(0);
-            let probe = path.take_probe(start).expect("is due");
-            path.note_response(probe.round, stalled, true, start);
-            let later = start.plus_millis(PROBE_MILLIS);
-            assert_eq!(path.choose(0, later), stalled);
-            // Only a repeated probe tries other relays.
-            assert_eq!(path.take_probe(later).map(|it| it.attempt), Some(1));
-            if other.is_some() {
-                path.note_response(probe.round, other, false, later);
-            }
-            let end = start.plus_millis(LINK_SILENCE_MILLIS);
-            assert_eq!(path.choose(0, end), other.or(stalled));
-        }
+    fn link_must_pass_its_probation_on_the_connection_that_was_overdue() {
+        let (start, relay) = (Instant(0), Some(NodeId(3)));
+        let mut path = Path {
+            is_linked: true,
+            link_heard_at: Some(start),
+            ..Path::default()
+        };
+        assert!(path.take_probe(start).is_none());
+        path.set_overdue(Some(TrafficClass::Effects));
+        let probe = path.take_probe(start).expect("is due");
+        path.note_response(probe.round, relay, start);
+        path.via = path.choose(0, start.plus_millis(LINK_GRACE_MILLIS));
+        assert_eq!((path.via, path.is_overdue()), (relay, false));
+        let probe = path.take_probe(start.plus_millis(2 * PROBE_MILLIS));
+        assert_eq!(probe.map(|it| it.class), Some(TrafficClass::Effects));
     }
 }

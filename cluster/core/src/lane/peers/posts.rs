@@ -5,6 +5,7 @@
 
 use super::Peers;
 use crate::ids::{Incarnation, NodeId};
+use crate::peer_message::TrafficClass;
 use crate::peer_message::packet::Signal;
 
 /// The posts between this process and the current process of one peer.
@@ -49,7 +50,7 @@ impl Peers {
             }
         }
         for (node, via, signal) in reports {
-            self.signal(node, via, signal);
+            self.signal_on(TrafficClass::Data, node, via, signal);
         }
     }
 

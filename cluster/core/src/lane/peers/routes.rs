@@ -2,10 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use super::Peers;
+use super::flow::Flow;
 use super::path::Probe;
+use super::{Peer, Peers, WORK_CLASSES};
 use crate::ids::NodeId;
+use crate::peer_message::TrafficClass;
 use crate::peer_message::packet::Signal;
+use crate::timing::LINK_SILENCE_MILLIS;
 
 /// The maximum number of new relays that one probe tries. Its repetitions try the other nodes.
 const RELAYS_PROBED_MAX: usize = 8;
@@ -65,11 +68,6 @@ impl Peers {
         self.peer(node).path.has_retransmitted = true;
     }
 
-    pub(in crate::lane) fn note_stall(&mut self, node: NodeId) {
-        self.peer(node).path.stalled_at = Some(self.now);
-        self.needs_review = true;
-    }
-
     /// Stops using `relay` for `node`, until a new probe has passed through it.
     pub(super) fn drop_relay(&mut self, node: NodeId, relay: NodeId) {
         let Some(peer) = self.all.get_mut(&node) else {
@@ -101,6 +99,7 @@ impl Peers {
 
     fn note_change(&mut self, node: NodeId, change: RouteChange) {
         let now = self.now;
+        self.peer(node).flows.iter_mut().for_each(Flow::restart);
         match change {
             RouteChange::Connected => {
                 self.connected.insert(node);
@@ -132,8 +131,14 @@ impl Peers {
         for node in self.nodes_where(|_| true) {
             // Both ends prefer the same relay, and different pairs prefer different ones.
             let spread = self.me.0.wrapping_add(node.0) as usize;
-            let path = &mut self.peer(node).path;
+            self.review_flows(node);
+            let Peer { path, flows, .. } = self.peer(node);
+            let was_overdue = path.is_overdue();
             let via = path.choose(spread, now);
+            if was_overdue && !path.is_overdue() {
+                // The routes were compared, so the next comparison needs new evidence.
+                flows.iter_mut().for_each(|it| it.excuse(now));
+            }
             if via != path.via {
                 self.set_route(node, via);
             }
@@ -147,15 +152,40 @@ impl Peers {
         is_searching
     }
 
+    /// Sends the marks that are due, and tells the path whether its work is overdue.
+    fn review_flows(&mut self, node: NodeId) {
+        let now = self.now;
+        let peer = self.peer(node);
+        if peer.is_absent_for(LINK_SILENCE_MILLIS, now) {
+            // A paused peer is late on every route, and needs time once it runs again.
+            peer.flows.iter_mut().for_each(|it| it.excuse(now));
+        }
+        peer.path.set_overdue(peer.overdue_class(now));
+        for at in 0..WORK_CLASSES.len() {
+            if let Some(mark) = self.peer(node).flows[at].take_mark(now) {
+                self.send_mark(node, at, mark);
+            }
+        }
+    }
+
     fn send_probe(&mut self, node: NodeId, probe: &Probe, spread: usize) {
-        let signal = Signal::Probe {
-            round: probe.round,
-            suspects_link: probe.suspects_link,
+        let (round, suspects_link) = (probe.round, probe.suspects_link);
+        let small = Signal::Probe {
+            round,
+            suspects_link,
         };
-        self.signal(node, None, signal);
-        let current = self.peer(node).path.via;
-        if current.is_some() {
-            self.signal(node, current, signal);
+        let signal = match probe.class != TrafficClass::Control && self.pads_probes {
+            true => Signal::LargeProbe { round },
+            false => small,
+        };
+        self.signal_on(probe.class, node, None, signal);
+        let path = &self.peer(node).path;
+        let (current, is_overdue) = (path.via, path.is_overdue());
+        if current.is_some() && is_overdue {
+            self.signal_on(probe.class, node, current, signal);
+        } else if current.is_some() {
+            // The relay's marks show that it works, and a probe must not wait in its backlog.
+            self.signal(node, current, small);
             if probe.attempt == 0 {
                 return;
             }
@@ -165,7 +195,7 @@ impl Peers {
         let first = spread.wrapping_add(probe.attempt * RELAYS_PROBED_MAX) % relays.len().max(1);
         relays.rotate_left(first);
         for relay in relays.into_iter().take(RELAYS_PROBED_MAX) {
-            self.signal(node, Some(relay), signal);
+            self.signal_on(probe.class, node, Some(relay), signal);
         }
     }
 }

@@ -31,6 +31,8 @@ pub(super) struct Net {
     pub(super) relays: bool,
     /// All messages to this node except control messages wait until [`Net::release_held`].
     pub(super) held_up: Option<usize>,
+    /// The directed links that carry only control messages.
+    pub(super) stalled_links: BTreeSet<(usize, usize)>,
     /// Whether a node takes no steps while it has a part of an install of the definitions.
     pub(super) pauses_staging: bool,
     /// This node takes no steps, so its inputs accumulate.
@@ -77,6 +79,7 @@ impl Net {
             data_bytes: 0,
             relays: true,
             held_up: None,
+            stalled_links: BTreeSet::new(),
             pauses_staging: false,
             stalled: None,
             waiting: VecDeque::new(),
@@ -257,7 +260,9 @@ impl Net {
                     *self.entries.entry((shard, to)).or_default() += message.entries_count();
                 }
             }
-            if self.below(100) < self.lost || !self.linked.contains(&(at, to)) {
+            let is_stalled =
+                class != TrafficClass::Control && self.stalled_links.contains(&(at, to));
+            if self.below(100) < self.lost || !self.linked.contains(&(at, to)) || is_stalled {
                 continue;
             }
             let at = now.mono;

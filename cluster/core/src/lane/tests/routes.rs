@@ -149,14 +149,43 @@ fn flapping_link_stays_unused_until_it_is_steady() {
 fn link_with_a_stalled_data_connection_is_avoided_although_it_answers_probes() {
     let (mut net, [leader, one, other]) = three();
     assert_stored(&mut net, one, SHARD, 1);
-    net.held_up = Some(leader);
+    net.stalled_links.insert((one, leader));
     net.propose_to(SHARD, one, 2, &[2]);
-    net.lose_held();
-    let node = net.id(leader);
-    net.input(one, Input::LinkStalled { node });
-    net.pass(200);
+    net.pass(PAUSE_MILLIS);
     assert_eq!(relay(&net, one, leader), Some(net.id(other)));
     assert_eq!(net.done(one), [(2, Outcome::Stored)]);
+    net.pass(20_000);
+    assert_eq!(relay(&net, one, leader), Some(net.id(other)));
+    net.stalled_links.clear();
+    net.pass(6_000);
+    assert_eq!(relay(&net, one, leader), None);
+}
+
+#[test]
+fn relay_whose_onward_connection_is_stalled_is_replaced() {
+    let (mut net, leader) = cluster(5);
+    let one = (leader + 1) % 5;
+    net.unlink(leader, one);
+    assert_stored(&mut net, one, SHARD, 1);
+    let first = relay(&net, one, leader).expect("has a relay");
+    net.stalled_links.insert((first.0 as usize - 1, leader));
+    net.propose_to(SHARD, one, 2, &[2]);
+    net.pass(2_000);
+    assert_ne!(relay(&net, one, leader), Some(first));
+    assert_eq!(net.done(one), [(2, Outcome::Stored)]);
+}
+
+#[test]
+fn peer_that_pauses_with_work_in_flight_gets_no_relay() {
+    let (mut net, [leader, one, _]) = three();
+    net.stalled = Some(one);
+    for ticket in 0..20 {
+        net.propose_to(SHARD, leader, ticket, &[1]);
+        net.pass(80);
+    }
+    net.stalled = None;
+    net.pass(2_000);
+    assert!(net.nodes.iter().all(|it| it.outputs.relays.is_none()));
 }
 
 #[test]

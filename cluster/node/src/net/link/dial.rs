@@ -29,8 +29,8 @@ const CONNECT_DELAY_MAX: Duration = Duration::from_millis(200);
 /// just have joined and not know this node yet.
 const WARN_AFTER: Duration = Duration::from_secs(5);
 
-/// A connection is stalled if TCP is retransmitting at two checks that are this far apart.
-const STALL_CHECK_PERIOD: Duration = Duration::from_millis(500);
+/// The interval at which the kernel is asked whether TCP is retransmitting.
+const LOSS_CHECK_PERIOD: Duration = Duration::from_millis(500);
 
 /// How long a new link waits for the peer's start to reach the disk.
 const SAVE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -372,7 +372,7 @@ async fn write_messages(
         class,
         cause: error.to_string(),
     })?;
-    let losses = report_losses(&shared, &peer, class, stream.get_ref().0.as_raw_fd());
+    let losses = report_losses(&shared, &peer, stream.get_ref().0.as_raw_fd());
     let (mut reader, writer) = tokio::io::split(stream);
     let written = peer.outlet(class).serve(Box::new(writer));
     let ended = tokio::select! {
@@ -383,25 +383,13 @@ async fn write_messages(
     ended.map_err(|cause| Fault::Ended { class, cause })
 }
 
-/// Reports the retransmissions and stalls of a socket, which the caller must keep open.
-async fn report_losses(
-    shared: &Shared,
-    peer: &Peer,
-    class: TrafficClass,
-    socket: RawFd,
-) -> Infallible {
-    let mut was_retransmitting = false;
+/// Reports the retransmissions of a socket, which the caller must keep open.
+async fn report_losses(shared: &Shared, peer: &Peer, socket: RawFd) -> Infallible {
     loop {
-        sleep(STALL_CHECK_PERIOD).await;
-        let is_retransmitting = warren_platform::is_retransmitting(socket);
-        if is_retransmitting {
+        sleep(LOSS_CHECK_PERIOD).await;
+        if warren_platform::is_retransmitting(socket) {
             shared.events.retransmitting(peer.node);
         }
-        // The lane notices a stalled control connection by its silence.
-        if was_retransmitting && is_retransmitting && class != TrafficClass::Control {
-            shared.events.stalled(peer.node);
-        }
-        was_retransmitting = is_retransmitting;
     }
 }
 

@@ -129,9 +129,6 @@ pub trait LinkEvents: Send + Sync + 'static {
     /// The link to `peer` is lost, and its unwritten messages are dropped.
     fn lost(&self, peer: NodeId);
 
-    /// Packet loss has stalled a connection to `peer`. This is repeated while it lasts.
-    fn stalled(&self, _peer: NodeId) {}
-
     /// TCP is retransmitting to `peer` after a timeout. This is repeated while it lasts.
     fn retransmitting(&self, _peer: NodeId) {}
 

@@ -4,12 +4,16 @@
 
 use super::SECOND;
 use crate::cluster::Cluster;
+use crate::cluster::net::Impairment;
 use crate::rng::Rng;
 use crate::run_options::any;
 
 pub(super) const ZONES: usize = 3;
 /// It exceeds the pause that a bystander may have.
 const SLOW_PROVIDER_MILLIS: u64 = 6_000;
+/// Control messages pass these limits, but the clients' large messages do not.
+const SLOW_BYTES_PER_SECOND: u64 = 16 << 10;
+const PACKET_BYTES_MAX: usize = 8_500;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Kind {
@@ -17,6 +21,9 @@ pub(super) enum Kind {
     OneWayLink,
     /// All links between the zones of the host and its peer are broken.
     BrokenZones,
+    SlowLink,
+    /// The links between those zones drop large packets.
+    BlackHole,
     PacketLoss {
         permille: u64,
     },
@@ -47,6 +54,8 @@ impl Fault {
             Kind::BrokenLink,
             Kind::OneWayLink,
             Kind::BrokenZones,
+            Kind::SlowLink,
+            Kind::BlackHole,
             Kind::PacketLoss { permille },
             Kind::Pause,
             Kind::Crash,
@@ -104,12 +113,13 @@ impl Fault {
         self.disables_voter(self.host) || self.blocks(self.host, self.peer)
     }
 
+    /// Whether the link is of no use for work.
     fn blocks(&self, from: usize, to: usize) -> bool {
         let ends = [self.host, self.peer];
         match self.kind {
             Kind::OneWayLink => ends == [from, to],
-            Kind::BrokenLink => ends == [from, to] || ends == [to, from],
-            Kind::BrokenZones => [[from, to], [to, from]]
+            Kind::BrokenLink | Kind::SlowLink => ends == [from, to] || ends == [to, from],
+            Kind::BrokenZones | Kind::BlackHole => [[from, to], [to, from]]
                 .iter()
                 .any(|link| link.map(|it| it % ZONES) == ends.map(|it| it % ZONES)),
             _ => false,
@@ -154,13 +164,19 @@ pub(super) fn apply_to_links(faults: &[Fault], cluster: &mut Cluster) {
     let active = || faults.iter().filter(|it| it.is_active);
     for (from, sender) in cluster.hosts.iter().enumerate() {
         for (to, receiver) in cluster.hosts.iter().enumerate() {
-            let is_blocked = active().any(|it| it.blocks(from, to));
+            let kinds = || active().filter(|it| it.blocks(from, to)).map(|it| it.kind);
+            let has = |kind| kinds().any(|it| it == kind);
             let loss = active().find_map(|it| match it.kind {
                 Kind::PacketLoss { permille } if [from, to].contains(&it.host) => Some(permille),
                 _ => None,
             });
-            let ends = (sender.id, receiver.id);
-            cluster.net.impair(ends, is_blocked, loss.unwrap_or(0));
+            let impairment = Impairment {
+                is_blocked: kinds().any(|it| !matches!(it, Kind::SlowLink | Kind::BlackHole)),
+                loss_permille: loss.unwrap_or(0),
+                bytes_per_second: has(Kind::SlowLink).then_some(SLOW_BYTES_PER_SECOND),
+                packet_bytes_max: has(Kind::BlackHole).then_some(PACKET_BYTES_MAX),
+            };
+            cluster.net.impair((sender.id, receiver.id), impairment);
         }
     }
 }
