@@ -119,6 +119,7 @@ async fn list(cluster: &mut ClusterClient<Connection>, is_json: bool) -> anyhow:
         json!({
             "id": shard.id,
             "leader": shard.leader,
+            "leader_reason": shard.leader_reason,
             "term": shard.term,
             "replicas": replicas,
             "settled": shard.settled,

@@ -310,8 +310,22 @@ impl Consensus {
         }
     }
 
-    /// Sets whether this replica should lead, from the next tick on. An unfit leader transfers its
-    /// leadership or steps down, and an unfit follower lets other voters campaign first.
+    /// Whether the caller has to call [`Self::resign`]. It asks after a tick, because a voter
+    /// refuses a transfer until it has applied the change that has demoted its leader.
+    #[must_use]
+    pub fn must_resign(&self) -> bool {
+        self.group().is_some_and(Group::must_resign)
+    }
+
+    /// Transfers the leadership to the successor, or steps down.
+    pub fn resign(&mut self, successor: Option<ReplicaId>) {
+        if let Some(group) = self.group_mut() {
+            group.resign(successor);
+        }
+    }
+
+    /// Sets whether this replica should lead, from the next tick on. An unfit leader has to resign,
+    /// and an unfit follower lets other voters campaign first.
     pub fn set_fitness(&mut self, fitness: Fitness) {
         if let Some(group) = self.group_mut() {
             group.set_fitness(fitness);

@@ -16,6 +16,7 @@ use crate::batch::Batch;
 pub use crate::batch::Outcome;
 use crate::consensus::MemberChange;
 use crate::ids::{Incarnation, Instant, NodeId, ReplicaId, ShardId, Term};
+use crate::leadership::{LeaderChange, Reason};
 use crate::log::CorruptBody;
 use crate::log::disk::{Completion, FileName};
 pub use crate::machine::Copies;
@@ -90,7 +91,11 @@ pub enum Input<I, T> {
     /// again.
     RecheckAll,
     /// Transfers the leadership of a shard. It is ignored unless this node is the leader.
-    TransferLeadership { shard: ShardId, to: ReplicaId },
+    TransferLeadership {
+        shard: ShardId,
+        to: ReplicaId,
+        reason: Reason,
+    },
     /// An operator's order to make this node's replica the only voter, because the majority is
     /// permanently lost. It is ignored if the shard has a working leader.
     Recover(Recovery),
@@ -227,6 +232,8 @@ pub struct Outputs<E, T> {
     pub deliveries_requeued: bool,
     /// The leaderships that this node has gained (with the term) or lost (`None`).
     pub roles: Vec<(ShardId, Option<Term>)>,
+    /// The reasons for the moves of logged shards.
+    pub leader_changes: Vec<LeaderChange>,
     /// Asks for the next inputs of a shard after an [`Input::Reconciling`].
     pub reconcile: Option<Reconciling>,
     /// Asks for an [`Input::Check`] that starts at this position.
@@ -263,6 +270,7 @@ impl<E, T> Default for Outputs<E, T> {
             effects: Vec::new(),
             deliveries_requeued: false,
             roles: Vec::new(),
+            leader_changes: Vec::new(),
             reconcile: None,
             check: None,
             mail: Vec::new(),
@@ -291,6 +299,7 @@ impl<E, T> Outputs<E, T> {
             && self.effects.is_empty()
             && !self.deliveries_requeued
             && self.roles.is_empty()
+            && self.leader_changes.is_empty()
             && self.reconcile.is_none()
             && self.check.is_none()
             && self.mail.is_empty()
@@ -317,6 +326,7 @@ impl<E, T> Outputs<E, T> {
         self.effects.clear();
         self.deliveries_requeued = false;
         self.roles.clear();
+        self.leader_changes.clear();
         self.reconcile = None;
         self.check = None;
         self.mail.clear();

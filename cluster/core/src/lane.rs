@@ -38,7 +38,6 @@ mod dirty_shards;
 mod disks;
 mod fetch_local_rows;
 mod forced_recovery;
-mod health;
 mod heartbeats;
 mod held_publishes;
 mod inputs;
@@ -90,11 +89,11 @@ use definitions_lease::DefinitionsLease;
 use dirty_shards::DirtyShards;
 use disks::Disks;
 use fetch_local_rows::RowFetches;
-use health::DefinitionsLag;
 use heartbeats::Heartbeats;
 use held_publishes::HeldPublishes;
 use install::Installs;
 use large_entries::LargeEntryQueue;
+use leadership::Leadership;
 use leases::LeaseRenewals;
 use lifecycle::Lifecycle;
 use peers::Peers;
@@ -211,13 +210,13 @@ pub struct Lane<M: Machine, T> {
     clock: WallClock,
     lease_renewals: LeaseRenewals,
     disks: Disks,
+    leadership: Leadership,
 
     // Keeping the definitions current (rule 10).
     row_sync: RowSync<T>,
     row_fetches: RowFetches<T>,
     row_catch_up: RowCatchUp,
     definitions_lease: DefinitionsLease,
-    definitions_lag: DefinitionsLag,
     reconciler: Reconciler,
 
     // Batches that cannot enter a log yet.

@@ -17,6 +17,7 @@ pub mod ids;
 pub mod inbox;
 pub mod lane;
 pub mod latencies;
+pub mod leadership;
 mod limits;
 pub mod log;
 pub mod machine;

@@ -22,6 +22,7 @@ use crate::batch::Outcome;
 use crate::consensus::{CommitOffer, Message};
 use crate::footprint::cacheable;
 use crate::ids::{Incarnation, Instant, NodeId, Now, OriginId, Seq, ShardId, Term, Time};
+use crate::leadership::Reason;
 use crate::machine::Malformed;
 use crate::read;
 use crate::rows::Version;
@@ -64,6 +65,7 @@ const FRESH: u8 = 16;
 const DISK: u8 = 17;
 const COMMIT_OFFER: u8 = 23;
 const STEADINESS: u8 = 24;
+const HANDOVER: u8 = 25;
 
 /// Selects one of the connections between two nodes (rule 13). Deliveries have their own, because
 /// remote consumers would otherwise fall behind whenever the node is busy. Their backlog would then
@@ -126,6 +128,8 @@ pub enum PeerMessage {
     Closed { origin: OriginId },
     /// The shard's leader and its term, as far as the sender knows.
     Leader { node: NodeId, term: Term },
+    /// Why the leader of this term transfers the shard to the receiver, since cluster version 6.
+    Handover { term: Term, reason: Reason },
     /// The free space and the speed of the sender's disk.
     Disk(DiskReport),
     /// The failures of other nodes that the sender has observed.
@@ -232,6 +236,10 @@ impl PeerMessage {
                 head.put_u64_le(node.0);
                 head.put_u64_le(term.0);
             }
+            Self::Handover { term, reason } => {
+                head.put_u64_le(term.0);
+                head.put_u8(reason.code());
+            }
             Self::CommitOffer(offer) => commit_offer::encode(offer, head),
             Self::Disk(report) => report.encode(head),
             Self::Steadiness(report) => report.encode(head),
@@ -311,6 +319,7 @@ impl PeerMessage {
             Self::Resend { .. } => RESEND,
             Self::Closed { .. } => CLOSED,
             Self::Leader { .. } => LEADER,
+            Self::Handover { .. } => HANDOVER,
             Self::Disk(_) => DISK,
             Self::Steadiness(_) => STEADINESS,
             Self::Transfer(_) => TRANSFER,
@@ -412,6 +421,10 @@ impl PeerMessage {
             LEADER => Self::Leader {
                 node: NodeId(read::u64(&mut rest)?),
                 term: Term(read::u64(&mut rest)?),
+            },
+            HANDOVER => Self::Handover {
+                term: Term(read::u64(&mut rest)?),
+                reason: Reason::from_code(read::u8(&mut rest)?),
             },
             COMMIT_OFFER => Self::CommitOffer(commit_offer::decode(&mut rest)?),
             DISK => Self::Disk(DiskReport::decode(&mut rest)?),
@@ -566,6 +579,10 @@ mod tests {
             }),
             PeerMessage::Resend { origin },
             PeerMessage::Closed { origin },
+            PeerMessage::Handover {
+                term: Term(9),
+                reason: Reason::Moved,
+            },
             PeerMessage::Leader {
                 node: NodeId(2),
                 term: Term(9),

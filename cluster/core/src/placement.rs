@@ -25,6 +25,7 @@
 //! - A node gets a replica only if a fifth of its space for messages stays free.
 //! - A balanced cluster gives an empty layout, and no layout reverses an earlier one.
 
+mod backoff;
 mod balance;
 pub mod driver;
 mod facts;
@@ -32,7 +33,6 @@ mod layout;
 mod leaders;
 mod load;
 mod paths;
-mod returns;
 mod risk;
 mod target;
 #[cfg(test)]

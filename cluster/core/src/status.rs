@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::consensus::Members;
 use crate::ids::{Index, NodeId, ReplicaId, ShardId, Term};
+use crate::leadership::{Impediment, Reason};
 use crate::machine::RoundTrips;
 
 /// A shard as this node knows it.
@@ -23,6 +24,21 @@ pub struct ShardStatus {
     pub health: ShardHealth,
 }
 
+impl ShardStatus {
+    /// The last entry that a member is known to have.
+    #[must_use]
+    pub fn matched_by(&self, member: ReplicaId) -> Index {
+        let found = self.matched.iter().find(|it| it.0 == member);
+        found.map_or(Index(0), |it| it.1)
+    }
+
+    /// Whether a replica is a voter that has all committed entries.
+    #[must_use]
+    pub fn is_up_to_date(&self, replica: ReplicaId) -> bool {
+        self.members.voters.contains(&replica) && self.matched_by(replica) >= self.committed
+    }
+}
+
 /// A shard's size, lag and disk problems.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ShardHealth {
@@ -30,8 +46,10 @@ pub struct ShardHealth {
     pub consumers: u64,
     /// Members that are more than about a second behind; empty unless this node is the leader.
     pub lagging: Vec<ReplicaId>,
-    /// Members that should not lead, because their disk is full or slow or their node is unsteady.
-    pub impaired: Vec<ReplicaId>,
+    /// The reasons why members should not lead. A member can have several.
+    pub impediments: Vec<(ReplicaId, Impediment)>,
+    /// Why this node has become the leader, if it is.
+    pub leader_reason: Option<Reason>,
     /// This node is the leader, and publishes wait for disk space.
     pub is_blocked: bool,
     /// Bytes of live messages. A body counts once for each queue that has it.
@@ -42,6 +60,19 @@ pub struct ShardHealth {
     pub round_trips: RoundTrips,
     /// Set while this node's replica catches up from a checkpoint.
     pub catch_up: Option<CatchUp>,
+}
+
+impl ShardHealth {
+    /// The members whose disk, links or process have a lasting fault. Each can appear repeatedly.
+    pub fn impaired(&self) -> impl Iterator<Item = ReplicaId> {
+        let lasting = self.impediments.iter().filter(|it| it.1.is_lasting_fault());
+        lasting.map(|it| it.0)
+    }
+
+    #[must_use]
+    pub fn is_impaired(&self, member: ReplicaId) -> bool {
+        self.impaired().any(|it| it == member)
+    }
 }
 
 /// The progress of a replica that catches up from a checkpoint.

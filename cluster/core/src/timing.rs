@@ -98,10 +98,16 @@ pub const LINK_PROBATION_MILLIS: RangeInclusive<u64> = 5_000..=80_000;
 pub const NODE_PROBATION_MILLIS: RangeInclusive<u64> = 60_000..=300_000;
 
 /// How long a passing condition is given to end: a process's busy start, a doubt about this node's
-/// own network, a disk at its limit, or missing definitions.
+/// own network, a disk at its limit, missing definitions, or entries that full disks do not take.
 pub const SETTLE_MILLIS: u64 = 10_000;
 /// How long a failure of a link, and the last report of a silent peer, count in verdicts.
 pub const EVIDENCE_MILLIS: u64 = 30_000;
 /// How long the failures of a node count. It covers three restarts with the longest delay of
 /// Kubernetes.
 pub const FAILURE_WINDOW_MILLIS: u64 = 15 * 60_000;
+
+/// A write or sync that takes longer than this bars a node from leading.
+pub const HUNG_DISK_MILLIS: u64 = 500;
+/// For how long a node keeps a leadership before it transfers it, by the number of times that the
+/// leadership has come back. The preferred leader may be stopping, or may have only just started.
+pub const LEADERSHIP_KEPT_MILLIS: [u64; 5] = [5_000, 5_000, 20_000, 80_000, 300_000];

@@ -46,6 +46,7 @@ use std::sync::Arc;
 
 use warren_cluster_core::ids::{NodeId, ShardId, Term};
 use warren_cluster_core::inbox::{Corruption, Inbox, Input, Outputs};
+use warren_cluster_core::leadership::LeaderChange;
 use warren_cluster_core::rows::{Change, Version};
 
 use crate::auth::external::Inquiry;
@@ -168,6 +169,7 @@ pub enum Notice {
         shard: ShardId,
         term: Option<Term>,
     },
+    Leader(LeaderChange),
     /// The lane has refused a client's change of definitions.
     Refused,
     /// This node was fenced, and closes its connections that have exclusive queues.

@@ -47,6 +47,9 @@ pub fn handle_outputs<D: Driver>(
     for damage in outputs.corruptions.drain(..) {
         driver.notice(Notice::Corruption(damage));
     }
+    for change in outputs.leader_changes.drain(..) {
+        driver.notice(Notice::Leader(change));
+    }
     if !outputs.roles.is_empty() {
         handle_roles(driver, &outputs.roles, follow_ups);
         outputs.roles.clear();

@@ -60,6 +60,7 @@ described! {
     struct ClusterShard {
         id: u32,
         leader: Option<u64>,
+        leader_reason: String,
         state: &'static str = ShardState::NAMES,
         settled: bool,
         queues: u32,
@@ -183,6 +184,7 @@ fn shard(shard: proto::Shard, health: &Health) -> ClusterShard {
     ClusterShard {
         id: shard.id,
         leader: Some(shard.leader).filter(|it| *it != 0),
+        leader_reason: shard.leader_reason,
         state: state.unwrap_or(ShardState::Unavailable).name(),
         settled: shard.settled,
         queues: shard.queues,

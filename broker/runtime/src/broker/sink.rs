@@ -18,12 +18,14 @@ use warren_broker_core::shard::Shard;
 use warren_broker_core::topology::Topology;
 use warren_cluster::{Handle, Sink};
 use warren_cluster_core::ids::ShardId;
+use warren_cluster_core::leadership::{LeaderChange, Reason, Stage};
 use warren_cluster_core::members::cluster_version;
 use warren_cluster_core::rows::Change;
 
 use super::{Broker, corruption, events};
 use crate::lock::lock;
 
+const LEADERSHIPS: &str = "warren_leaderships_gained_total";
 const ROUTING_GAP_CLOSES: &str = "warren_routing_gap_connections_closed_total";
 
 impl Driver for &Broker {
@@ -98,6 +100,7 @@ impl Driver for &Broker {
     fn notice(&mut self, notice: Notice) {
         match notice {
             Notice::Role { shard, term } => self.role_changed(shard, term.is_some()),
+            Notice::Leader(change) => self.report_leader_change(change),
             Notice::Discarded(reason, count) => {
                 self.statistics.discards[reason as usize].fetch_add(count, Ordering::Relaxed);
             }
@@ -147,10 +150,31 @@ impl Broker {
             self.identity.set_leads_definitions(leads);
         }
         tracing::debug!(%shard, leads, "role changed");
-        if leads && !shard.is_unlogged() {
-            let me = self.lane.get().map(Handle::node);
-            let text = format!("this node is now the leader of shard {shard}");
-            self.events.publish_event("leader", me, Some(shard), text);
+    }
+
+    fn report_leader_change(&self, change: LeaderChange) {
+        let LeaderChange { shard, reason, .. } = change;
+        match change.stage {
+            Stage::Offered { to } => {
+                tracing::info!(%shard, %to, %reason, "transferring a leadership");
+            }
+            Stage::Dropped { to, because } => {
+                tracing::info!(%shard, "not transferring a leadership: node {to} {because}");
+            }
+            Stage::Began => {
+                metrics::describe_counter!(
+                    LEADERSHIPS,
+                    "Leaderships that this node has gained, by the reason for the move."
+                );
+                metrics::counter!(LEADERSHIPS, "reason" => reason.label()).increment(1);
+                // A single node leads all its shards from each start.
+                if reason != Reason::Start {
+                    tracing::info!(%shard, %reason, "this node is now a leader");
+                }
+                let me = self.lane.get().map(Handle::node);
+                let text = format!("this node is now the leader of shard {shard}: {reason}");
+                self.events.publish_event("leader", me, Some(shard), text);
+            }
         }
     }
 }

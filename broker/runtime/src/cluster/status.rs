@@ -137,7 +137,7 @@ fn leads(status: &ShardStatus, id: NodeId) -> bool {
 }
 
 fn is_led_as_wanted(overview: &Overview, status: &ShardStatus) -> bool {
-    let first = placement::driver::preferred_leader(&overview.directory, status, |_| true);
+    let first = placement::driver::preferred_leader(&overview.directory, status);
     first.is_none_or(|first| leads(status, first.node()))
 }
 
@@ -179,6 +179,10 @@ pub fn of_shards(overview: &Overview, topology: &Topology) -> Vec<proto::Shard> 
                 && row.value.all().all(|id| is_caught_up(overview, status, id)),
             bytes: status.map_or(0, |status| status.health.bytes),
             committed: status.map_or(0, |status| status.committed.0),
+            leader_reason: status
+                .and_then(|it| it.health.leader_reason)
+                .map(|it| it.to_string())
+                .unwrap_or_default(),
             queues: queues.get(shard).copied().unwrap_or(0),
         }
     });

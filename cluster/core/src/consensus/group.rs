@@ -200,20 +200,9 @@ impl Group {
         self.set_now(now);
         self.compare_disks();
         self.sample_log(now);
-        let leads = self.node.raft.state == StateRole::Leader;
-        if leads && !self.members().votes(self.id()) {
-            // This leader was demoted to a learner, and placement waits for a leader among the
-            // voters. The transfer waits for a tick, because a voter refuses it until it has
-            // applied the change.
-            self.yield_leadership();
-        }
-        let is_unfit = self.is_unfit();
         let campaigns_last =
-            is_unfit || matches!(self.fitness, Fitness::Unsteady | Fitness::PoorlyLinked);
+            self.is_unfit() || matches!(self.fitness, Fitness::Unsteady | Fitness::PoorlyLinked);
         if campaigns_last && !self.members().is_sole_voter(self.id()) {
-            if is_unfit {
-                self.yield_leadership();
-            }
             // An unfit replica delays its campaign, but its election timer runs, so it still grants
             // votes. It must campaign eventually, because it may be the only voter with the whole
             // log.

@@ -214,8 +214,13 @@ impl Three {
     fn ticks(&mut self, count: usize) {
         for _ in 0..count {
             self.now = self.now.plus_millis(TICK_MILLIS);
-            for replica in self.replicas.values_mut() {
+            let running = Vec::from_iter(self.replicas.keys().copied());
+            for (id, replica) in &mut self.replicas {
                 tick(replica, self.now);
+                if replica.must_resign() {
+                    let mut others = running.iter().copied().filter(|it| it != id);
+                    replica.resign(others.find(|it| replica.members().votes(*it)));
+                }
             }
             self.settle();
         }

@@ -36,6 +36,10 @@ pub(super) struct Disks {
 }
 
 impl Disks {
+    pub(super) fn is_own_slow(&self) -> bool {
+        self.own.is_slow
+    }
+
     /// Sends the report to all nodes at the next tick.
     pub(super) fn report_again(&mut self) {
         self.report_at = Instant(0);
@@ -58,6 +62,11 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         members::version_in(self.rows[DEFINITIONS].machine())
     }
 
+    /// A driver calls this before each step, so that a busy lane is not mistaken for a slow disk.
+    pub fn set_write_times(&mut self, times: super::WriteTimes) {
+        self.store.log.set_write_times(times);
+    }
+
     #[must_use]
     pub fn disk_status(&self) -> DiskStatus {
         DiskStatus {
@@ -66,13 +75,6 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             sync_micros: self.disks.own.sync_micros,
             is_slow: self.disks.own.is_slow,
         }
-    }
-
-    /// Whether a node should not lead shards, because its disk is full or slow.
-    pub(super) fn is_impaired(&self, node: NodeId) -> bool {
-        let own = (node == self.options.node).then_some(&self.disks.own);
-        let report = own.or_else(|| self.peers.disk_of(node));
-        self.peers.was_recently_full(node) || report.is_some_and(|it| it.is_slow)
     }
 
     /// Passes a measurement of the free space to the log.

@@ -57,7 +57,9 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 Input::RemoveReplica { shard, replica } => self.remove_replica(shard, replica),
                 Input::Recover(recovery) => self.recover_shard(recovery, now)?,
                 Input::ChangeMembers { shard, changes } => self.change_members(shard, &changes),
-                Input::TransferLeadership { shard, to } => self.transfer_leadership(shard, to, now),
+                Input::TransferLeadership { shard, to, reason } => {
+                    self.transfer_leadership(shard, to, reason, now, outputs);
+                }
                 Input::Reconciled { shard, term } => self.finish_reconciling(shard, term),
                 Input::Reconciling(at) => self.continue_reconciling(at),
                 Input::Check(page) => self.check_page(&page),

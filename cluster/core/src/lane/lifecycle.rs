@@ -5,7 +5,7 @@
 
 use super::peers::Peers;
 use super::{Lane, queue_at, rows_at};
-use crate::consensus::{Consensus, Fitness};
+use crate::consensus::Consensus;
 use crate::ids::{NodeId, Now, ShardId};
 use crate::inbox::Outputs;
 use crate::machine::Machine;
@@ -62,14 +62,6 @@ impl Lifecycle {
     /// Lets a stopping lane learn the outcome of one more transaction.
     pub(super) fn resume_replication(&mut self) {
         self.ignores_replication = false;
-    }
-
-    /// During a shutdown, a node keeps the leaderships that it has, but accepts no others.
-    pub(super) fn fitness(&self, is_leader: bool) -> Fitness {
-        match self.is_running() || is_leader {
-            true => Fitness::Fit,
-            false => Fitness::Unfit,
-        }
     }
 
     /// The log is complete without a checkpoint. The next start only replays more of it.

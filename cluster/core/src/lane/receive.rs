@@ -106,6 +106,9 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 }
                 return;
             }
+            PeerMessage::Handover { term, reason } if shard.0 <= self.options.shards => {
+                return self.leadership.note_handover(shard, term, reason);
+            }
             PeerMessage::Disk(report) => {
                 self.disks.is_outdated |= self.peers.set_disk(from, Some(report));
                 return;

@@ -14,11 +14,11 @@ use super::definitions_lease::DefinitionsLease;
 use super::dirty_shards::DirtyShards;
 use super::disks::Disks;
 use super::fetch_local_rows::RowFetches;
-use super::health::DefinitionsLag;
 use super::heartbeats::Heartbeats;
 use super::held_publishes::HeldPublishes;
 use super::install::Installs;
 use super::large_entries::LargeEntryQueue;
+use super::leadership::Leadership;
 use super::leases::LeaseRenewals;
 use super::lifecycle::Lifecycle;
 use super::peers::Peers;
@@ -158,7 +158,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             row_fetches: RowFetches::new(options.incarnation),
             row_catch_up: RowCatchUp::default(),
             definitions_lease: DefinitionsLease::default(),
-            definitions_lag: DefinitionsLag::default(),
+            leadership: Leadership::default(),
             reconciler: Reconciler::default(),
             held_publishes: HeldPublishes::new(),
             stalled: StalledBatches::default(),

@@ -354,6 +354,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             | PeerMessage::Propose { .. }
             | PeerMessage::Transfer(_)
             | PeerMessage::Disk(_)
+            | PeerMessage::Handover { .. }
             | PeerMessage::Steadiness(_)
             | PeerMessage::Rows(_)
             | PeerMessage::RowsAck { .. }

@@ -446,6 +446,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             | PeerMessage::Leader { .. }
             | PeerMessage::Transfer(_)
             | PeerMessage::Disk(_)
+            | PeerMessage::Handover { .. }
             | PeerMessage::Client { .. } => {}
         }
     }

@@ -111,7 +111,8 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let first = self.stalled.batches.get(&shard).and_then(VecDeque::front);
         let fits = first.is_some_and(|it| !self.lacks_space_for(shard, &it.entry));
         if let Some(batch) = first.filter(|it| it.known > ours && it.until <= now.mono) {
-            self.definitions_lag.note_missing(batch.known, now.mono);
+            self.leadership
+                .note_missing_definitions(batch.known, now.mono);
             if self.other_voter_has_definitions(shard, batch)
                 && now.mono < batch.until.plus_millis(TRANSFER_MILLIS)
             {

@@ -59,6 +59,13 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             || self.installs.is_staging()
     }
 
+    /// By how many milliseconds this node's wall clock is ahead of the cluster's median, if that
+    /// skew bars the node from leading.
+    #[must_use]
+    pub fn clock_skew_millis(&self) -> Option<i64> {
+        self.clock.skew()
+    }
+
     #[must_use]
     pub fn metrics(&self) -> LaneMetrics {
         let own = self.queues.iter().map(|it| it.channel_bytes() as u64);
@@ -159,7 +166,13 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             leader: replica.leader(),
             health: ShardHealth {
                 lagging: lagging.map(|(peer, _)| *peer).collect(),
-                impaired: self.impaired_members(members),
+                impediments: members
+                    .all()
+                    .flat_map(|id| self.impediments(id.node()).map(move |it| (id, it)))
+                    .collect(),
+                leader_reason: replica
+                    .serving_term()
+                    .and_then(|term| self.leadership.reason(shard, term)),
                 is_blocked: consensus.leader_term().is_some()
                     && self.store.blocked.contains(&shard),
                 bytes: self.store.log.referenced_bytes(shard),

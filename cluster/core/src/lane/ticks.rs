@@ -9,13 +9,13 @@
 
 use super::Lane;
 use super::dirty_shards::DirtyShards;
-use super::health::UNCOMMITTED_MICROS_MAX;
 use crate::consensus::Fitness;
-use crate::ids::{Instant, Now};
+use crate::ids::{Instant, Now, ShardId};
 use crate::inbox::Outputs;
+use crate::leadership::Impediment;
 use crate::machine::Machine;
 use crate::replica::Replica;
-use crate::timing::{IDLE_HEARTBEAT_MILLIS, TICK_MILLIS, TICK_MILLIS_MIN};
+use crate::timing::{IDLE_HEARTBEAT_MILLIS, SETTLE_MILLIS, TICK_MILLIS, TICK_MILLIS_MIN};
 
 /// Decides when the lane ticks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -117,13 +117,18 @@ struct RaftTick {
     is_needed: bool,
     /// No replica expects work from the next tick.
     can_wait: bool,
+    /// The impediment that this node has in all shards.
+    impediment: Option<Impediment>,
+    is_stopping: bool,
+    /// The shards whose leaders here must resign, and why.
+    resigning: Vec<(ShardId, Option<Impediment>)>,
 }
 
 impl RaftTick {
     fn run<M: Machine, T: Copy>(
         &mut self,
         replica: &mut Replica<M, T>,
-        fitness: Fitness,
+        of_shard: Option<Impediment>,
         dirty: &mut DirtyShards,
     ) {
         if replica.consensus().is_alone() {
@@ -131,10 +136,17 @@ impl RaftTick {
         }
         self.is_needed = true;
         let leader = replica.leader();
+        // During a shutdown, a node keeps the leaderships that it has, but accepts no others.
+        let refuses = self.is_stopping && replica.serving_term().is_none();
+        let impediment = (of_shard.or(refuses.then_some(Impediment::Stopping))).or(self.impediment);
+        let shard = replica.shard();
         let consensus = replica.consensus_mut();
-        consensus.set_fitness(fitness);
+        consensus.set_fitness(impediment.map_or(Fitness::Fit, Impediment::fitness));
         for _ in 0..self.ticks {
             consensus.tick(self.now);
+        }
+        if consensus.must_resign() {
+            self.resigning.push((shard, impediment));
         }
         self.can_wait &= consensus.is_settled(self.now);
         if consensus.has_work() || replica.leader() != leader {
@@ -160,25 +172,29 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             now: now.mono,
             is_needed: self.tick_hosts(now, outputs) || !self.peers.is_empty(),
             can_wait: true,
+            impediment: self.own_impediment(now.mono),
+            is_stopping: !self.lifecycle.is_running(),
+            resigning: Vec::new(),
         };
-        let fitness = self.fitness(now.mono);
         for replica in &mut self.rows {
-            let fitness = fitness.max(self.lifecycle.fitness(replica.serving_term().is_some()));
-            tick.run(replica, fitness, &mut self.dirty);
+            tick.run(replica, None, &mut self.dirty);
         }
-        self.tick_queues(&mut tick, fitness, now);
+        self.tick_queues(&mut tick, now);
         Replica::trim_batch_references(&mut self.queues, now.mono);
         self.review_reads();
         self.request_check(outputs);
         self.ticker.schedule(now, tick.is_needed, tick.can_wait);
+        for (shard, impediment) in tick.resigning {
+            self.yield_leadership(shard, impediment, outputs);
+        }
     }
 
     /// Ticks the queue shards. Their leaders also declare silent nodes down.
-    fn tick_queues(&mut self, tick: &mut RaftTick, node_fitness: Fitness, now: Now) {
+    fn tick_queues(&mut self, tick: &mut RaftTick, now: Now) {
         // Missing definitions make a node unfit only for queue shards. For shard 0, Raft ensures
         // that a leader has them.
         let ours = self.store.definitions_version;
-        let lacks_definitions = self.definitions_lag.lasts(ours, now.mono);
+        let lacks_definitions = self.leadership.lacks_definitions(ours, now.mono);
         let (peers, row_sync) = (&self.peers, &self.row_sync);
         let is_down = |node| peers.is_down(node);
         let me = self.options.node;
@@ -188,17 +204,16 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 continue;
             }
             let is_stuck = self.store.blocked.contains(&replica.shard())
-                && replica.consensus().stalled_micros() > UNCOMMITTED_MICROS_MAX;
+                && replica.consensus().stalled_micros() > 1000 * SETTLE_MILLIS
+                && !crate::broken!("stuck_leader_stays");
             // If no voter has newer definitions, each following leader would resign too.
             let mut voters = replica.consensus().members().voters.iter();
             let is_behind = lacks_definitions && voters.any(|it| is_ahead(it.node()));
-            let fitness = match is_behind || is_stuck {
-                true => Fitness::Unfit,
-                false => node_fitness.max(self.lifecycle.fitness(replica.serving_term().is_some())),
-            };
+            let stuck = is_stuck.then_some(Impediment::Stuck);
+            let impediment = stuck.or(is_behind.then_some(Impediment::OldDefinitions));
             tick.is_needed |= replica.watches_nodes();
             tick.can_wait &= !replica.waits_for_nodes();
-            tick.run(replica, fitness, &mut self.dirty);
+            tick.run(replica, impediment, &mut self.dirty);
             let mut resources = self.store.resources(replica.shard(), now, emitted);
             if replica.declare_down(is_down, &mut resources) {
                 self.dirty.insert(replica.shard());

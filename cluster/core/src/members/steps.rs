@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{Replicas, Versioned};
 use crate::consensus::MemberChange;
 use crate::ids::{NodeId, ReplicaId, ShardId};
+use crate::leadership::{self, Impediment, Known, Reason, Standing};
 use crate::status::ShardStatus;
 
 /// The number of entries that a learner may lack when it is promoted.
@@ -22,12 +23,17 @@ const LAG_ENTRIES_MAX: u64 = 128;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Step {
     Change(Vec<MemberChange>),
-    TransferLeadership(ReplicaId),
+    TransferLeadership(ReplicaId, Reason),
 }
 
 /// The next step towards the shard's row, if this node is the leader.
 #[must_use]
-pub fn next(wanted: &Replicas, status: &ShardStatus, reachable: &BTreeSet<NodeId>) -> Option<Step> {
+pub fn next(
+    wanted: &Replicas,
+    status: &ShardStatus,
+    reachable: &BTreeSet<NodeId>,
+    known: Known<'_>,
+) -> Option<Step> {
     let me = status.replica?;
     let members = &status.members;
     let leads = status.leader.is_some_and(|(_, node)| node == me.node());
@@ -75,17 +81,41 @@ pub fn next(wanted: &Replicas, status: &ShardStatus, reachable: &BTreeSet<NodeId
         let has_majority = has_majority_after(&changes, status, is_reachable);
         return has_majority.then_some(Step::Change(changes));
     }
-    let heir = |id: &&ReplicaId| **id != me && is_reachable(id) && is_up_to_date(status, **id);
-    if wanted.voters.contains(&me) {
-        let first = wanted.voters.first().filter(heir)?;
-        return Some(Step::TransferLeadership(*first));
-    }
-    wanted
-        .voters
-        .iter()
-        .find(heir)
-        .copied()
-        .map(Step::TransferLeadership)
+    let known = |node| match node == me.node() || reachable.contains(&node) {
+        true => known(node),
+        false => Some(Impediment::Unreachable),
+    };
+    let stays = wanted.voters.contains(&me);
+    // A leader that may stay waits until the best voter is up to date.
+    let mut candidates = wanted.voters.clone();
+    candidates.retain(|it| stays || status.is_up_to_date(*it));
+    let own = leadership::standing(status, me, &known).impediment();
+    let otherwise = if stays {
+        Reason::Preferred
+    } else {
+        Reason::Moved
+    };
+    let reason = own.map_or(otherwise, Reason::Impeded);
+    transfer(
+        status,
+        &candidates,
+        wanted.voters.first().copied(),
+        reason,
+        &known,
+    )
+}
+
+/// The transfer to the best candidate, unless that is the leader, is barred or lacks entries.
+fn transfer(
+    status: &ShardStatus,
+    candidates: &[ReplicaId],
+    preferred: Option<ReplicaId>,
+    reason: Reason,
+    known: Known<'_>,
+) -> Option<Step> {
+    let (to, standing) = leadership::successor(status, candidates, preferred, known)?;
+    let is_able = !matches!(standing, Standing::Barred(_)) && status.is_up_to_date(to);
+    (is_able && Some(to) != status.replica).then_some(Step::TransferLeadership(to, reason))
 }
 
 /// Whether a majority of the voters is reachable after the changes.
@@ -120,31 +150,23 @@ fn has(status: &ShardStatus, id: ReplicaId) -> bool {
     status.members.all().any(|member| member == id)
 }
 
-fn matched(status: &ShardStatus, id: ReplicaId) -> u64 {
-    let mut matched = status.matched.iter();
-    matched.find(|it| it.0 == id).map_or(0, |it| it.1.0)
-}
-
 /// Whether a learner has installed the shard's state and has nearly caught up.
 fn is_ready(status: &ShardStatus, id: ReplicaId) -> bool {
-    let matched = matched(status, id);
+    let matched = status.matched_by(id).0;
     matched > 0
         && matched + LAG_ENTRIES_MAX >= status.committed.0
         && !status.health.lagging.contains(&id)
 }
 
-fn is_up_to_date(status: &ShardStatus, id: ReplicaId) -> bool {
-    status.members.voters.contains(&id) && matched(status, id) >= status.committed.0
-}
-
-/// A voter to which this leader can transfer the shard before its node stops.
+/// The transfer of a shard to one of the `targets` before its leader's node stops.
 #[must_use]
-pub fn transfer_target(status: &ShardStatus, reachable: &BTreeSet<NodeId>) -> Option<ReplicaId> {
-    let others = status.members.voters.iter().copied();
-    let able = others.filter(|id| {
-        Some(*id) != status.replica && reachable.contains(&id.node()) && is_up_to_date(status, *id)
+pub fn before_stop(status: &ShardStatus, targets: &BTreeSet<NodeId>) -> Option<Step> {
+    let mut candidates = status.members.voters.clone();
+    candidates.retain(|it| {
+        Some(*it) != status.replica && targets.contains(&it.node()) && status.is_up_to_date(*it)
     });
-    able.min_by_key(|id| status.health.impaired.contains(id))
+    let reason = Reason::Impeded(Impediment::Stopping);
+    transfer(status, &candidates, None, reason, &|_| None)
 }
 
 /// Whether the shard's members match its row.
@@ -166,6 +188,7 @@ pub fn all(
     led: &[ShardStatus],
     reachable: &BTreeSet<NodeId>,
     moving_max: usize,
+    known: Known<'_>,
 ) -> Vec<(ShardId, Step)> {
     let mut moving = 0;
     let mut steps = Vec::new();
@@ -173,7 +196,11 @@ pub fn all(
         let Some(row) = rows.get(&status.shard) else {
             continue;
         };
-        let step = next(&row.value, status, reachable);
+        // The layout spreads the shards of a draining node, so it keeps each until its row changes.
+        let first = row.value.voters.first().map(|it| it.node());
+        let keeps = |node| Some(node) == first && status.replica.map(ReplicaId::node) == first;
+        let known = |node| known(node).filter(|_| !keeps(node));
+        let step = next(&row.value, status, reachable, &known);
         if !is_settled(&row.value, status) {
             let me = status.replica.map(ReplicaId::node);
             let is_reachable =

@@ -10,6 +10,7 @@ use super::steps::{self, Step};
 use super::*;
 use crate::consensus::{MemberChange, Members};
 use crate::ids::{Index, Term};
+use crate::leadership::Reason;
 use crate::rows::{Change, Committed, Rows, Transaction};
 use crate::status::ShardStatus;
 
@@ -227,7 +228,7 @@ fn membership_steps_lead_a_shard_to_its_assigned_replicas() {
     use MemberChange::{Learner, Remove, Voter};
     let all = BTreeSet::from([1, 2, 3, 4].map(NodeId));
     let change = |changes: &[MemberChange]| Some(Step::Change(changes.to_vec()));
-    let next = |row: &Replicas, status: &ShardStatus| steps::next(row, status, &all);
+    let next = |row: &Replicas, status: &ShardStatus| steps::next(row, status, &all, &|_| None);
     let three = row(&[2, 1, 3], &[]);
     let cases = [
         (status(&[1], &[], &[]), change(&[Learner(id(2))])),
@@ -241,7 +242,7 @@ fn membership_steps_lead_a_shard_to_its_assigned_replicas() {
         (status(&[1, 2, 3], &[], &[(2, 999), (3, 1000)]), None),
         (
             status(&[1, 2, 3], &[], &[(2, 1000), (3, 5)]),
-            Some(Step::TransferLeadership(id(2))),
+            Some(Step::TransferLeadership(id(2), Reason::Preferred)),
         ),
         (status(&[1, 2, 3, 4], &[], &[]), change(&[Remove(id(4))])),
         (
@@ -256,7 +257,7 @@ fn membership_steps_lead_a_shard_to_its_assigned_replicas() {
     let before = status(&[1, 2, 3], &[], &[(2, 7), (3, 1000)]);
     assert_eq!(
         next(&without_me, &before),
-        Some(Step::TransferLeadership(id(3)))
+        Some(Step::TransferLeadership(id(3), Reason::Moved))
     );
     let learns = status(&[2, 3], &[1], &[(1, 1000), (2, 1000), (3, 1000)]);
     assert_eq!(next(&three, &learns), change(&[Voter(id(1))]), "it leads");
@@ -296,17 +297,19 @@ fn few_shards_move_at_a_time_and_unreachable_nodes_block_no_others() {
     };
     let reachable = BTreeSet::from([NodeId(2)]);
     let alone = led(&status(&[1], &[], &[]));
-    let begun = steps::all(&rows(&row(&[1], &[2])), &alone, &reachable, 4);
+    let begun = steps::all(&rows(&row(&[1], &[2])), &alone, &reachable, 4, &|_| None);
     let shards: Vec<_> = begun.iter().map(|(shard, _)| shard.0).collect();
     assert_eq!(shards, [1, 2, 3, 4]);
     let lost = rows(&row(&[1], &[3]));
-    assert_eq!(steps::all(&lost, &alone, &reachable, 4), []);
+    assert_eq!(steps::all(&lost, &alone, &reachable, 4, &|_| None), []);
     let mut mixed = lost;
     mixed.extend(rows(&row(&[1], &[2])).split_off(&ShardId(7)));
-    let begun = steps::all(&mixed, &alone, &reachable, 4);
+    let begun = steps::all(&mixed, &alone, &reachable, 4, &|_| None);
     assert_eq!(begun.len(), 3, "those of the lost node do not count");
     let settled = led(&status(&[1, 2], &[], &[(2, 1000)]));
-    let handed = steps::all(&rows(&row(&[2, 1], &[])), &settled, &reachable, 0);
+    let handed = steps::all(&rows(&row(&[2, 1], &[])), &settled, &reachable, 0, &|_| {
+        None
+    });
     assert_eq!(handed.len(), 9, "leadership transfers are not limited");
 }
 

@@ -3,17 +3,18 @@
 //!
 //! The caller supplies the time and executes the results.
 
-use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::backoff::Backoff;
 use super::load::LoadBalancer;
-use super::returns::Returns;
 use super::{Change, Obstacle, Options, ReportedState, cluster, layout, removable_node};
-use crate::ids::{NodeId, ReplicaId, ShardId, Term, Time};
+use crate::ids::{NodeId, ReplicaId, ShardId, Time};
 use crate::lane::{DiskStatus, PeerStatus, ShardStatus};
+use crate::leadership::{self, Impediment, Reason};
 use crate::members::steps::{self, Step};
 use crate::members::{Directory, NodeState};
 use crate::rows::Transaction;
+use crate::timing::LEADERSHIP_KEPT_MILLIS;
 
 /// The number of shards per leader node that change their members concurrently. The layout limits
 /// how many are copied.
@@ -22,11 +23,6 @@ const MOVING_MAX: usize = 32;
 const ASSIGNED_MAX: usize = 256;
 /// A proposal that has had no effect is repeated after this time.
 const PROPOSE_AGAIN_MILLIS: u64 = 3_000;
-/// A node keeps a new leadership for at least this long, because the preferred leader may be
-/// stopping or may have only just started.
-const LEADERSHIP_KEPT_MILLIS: u64 = 5_000;
-/// A leadership transfer is not repeated within this time.
-const TRANSFER_AGAIN_MILLIS: u64 = 10_000;
 /// The rate at which consumers move to other leaders. Their deliveries pause until a shard's claims
 /// are restored, which takes seconds if many large shards move together.
 const CONSUMERS_PER_MILLI: u64 = 15;
@@ -107,14 +103,10 @@ pub struct Driver {
     down: BTreeMap<NodeId, Time>,
     /// The last transaction that was proposed to shard 0, and when.
     proposed: Option<(Transaction, Time)>,
-    /// When this node last tried to transfer each leadership, by shard and term.
-    transferred: BTreeMap<(ShardId, Term), Time>,
-    /// When each of this node's leaderships began.
-    led_since: BTreeMap<(ShardId, Term), Time>,
     /// The time at which the consumers of earlier transfers will have moved, at the rate
     /// `CONSUMERS_PER_MILLI`.
     moved_at: Time,
-    returns: Returns,
+    backoff: Backoff,
     load: LoadBalancer,
 }
 
@@ -125,10 +117,8 @@ impl Driver {
             options,
             down: BTreeMap::new(),
             proposed: None,
-            transferred: BTreeMap::new(),
-            led_since: BTreeMap::new(),
             moved_at: Time(0),
-            returns: Returns::default(),
+            backoff: Backoff::default(),
             load: LoadBalancer::default(),
         }
     }
@@ -142,81 +132,36 @@ impl Driver {
         now: Time,
     ) -> Steps {
         self.note_down(view, now);
-        self.returns.review(view, now);
-        let mut replicas = Cow::Borrowed(&view.directory.replicas);
-        let mut is_impaired = false;
-        for status in view.led.iter().filter(|it| !it.health.impaired.is_empty()) {
-            is_impaired |= status
-                .replica
-                .is_some_and(|me| status.health.impaired.contains(&me));
-            let leader = preferred_leader(view.directory, status, |node| {
-                node == view.node || view.reachable.contains(&node)
-            });
-            if let Some(row) = replicas.to_mut().get_mut(&status.shard) {
-                row.value.voters.sort_by_key(|voter| Some(*voter) != leader);
-            }
-        }
-        let mut steps = steps::all(&replicas, view.led, view.reachable, MOVING_MAX);
-        let leads = view.led.iter();
-        let leads: BTreeMap<ShardId, Term> = leads
-            .filter_map(|status| Some((status.shard, status.leader?.0)))
-            .collect();
-        self.transferred
-            .retain(|_, at| now.0 < at.0 + TRANSFER_AGAIN_MILLIS);
-        self.led_since
-            .retain(|(shard, term), _| leads.get(shard) == Some(term));
-        for (shard, term) in &leads {
-            self.led_since.entry((*shard, *term)).or_insert(now);
-        }
-        let me = view.directory.nodes.get(&view.node);
-        let must_yield = is_impaired || me.is_some_and(|me| me.value.state != NodeState::Active);
+        self.backoff.review(view, now);
+        let draining = |node| draining(view.directory, node);
+        let rows = &view.directory.replicas;
+        let mut steps = steps::all(rows, view.led, view.reachable, MOVING_MAX, &draining);
         let mut waits = false;
-        steps.retain(|(shard, step)| {
-            let Step::TransferLeadership(to) = step else {
+        steps.retain(|&(shard, ref step)| {
+            let Step::TransferLeadership(to, reason) = *step else {
                 return true;
             };
-            let leadership = (*shard, leads.get(shard).copied().unwrap_or_default());
-            let since = self.led_since.get(&leadership).copied().unwrap_or(now);
-            let is_delayed = now.0 < since.0 + self.returns.delay_millis(leadership, to.node());
-            if (is_delayed && !must_yield) || is_leaving(to.node()) {
+            let is_urgent = matches!(reason, Reason::Impeded(_));
+            let has_fault = is_urgent && reason != Reason::Impeded(Impediment::Draining);
+            let mut due = self.backoff.due_at(shard, to.node(), is_urgent).0;
+            if !has_fault {
+                due = due.max(self.moved_at.0.saturating_sub(TRANSFER_BURST_MILLIS));
+            }
+            if is_leaving(to.node()) {
                 return false;
             }
-            let is_early = now.0 < since.0 + LEADERSHIP_KEPT_MILLIS
-                || is_too_busy(to.node(), *shard, view.led);
-            let must_wait = (is_early && (!must_yield || self.keeps_returning(*shard)))
-                || (!is_impaired && now.0 + TRANSFER_BURST_MILLIS < self.moved_at.0);
-            waits |= must_wait;
-            !must_wait && self.begin_transfer(leadership, to.node(), view, now)
+            if now.0 < due {
+                waits |= due <= now.0 + LEADERSHIP_KEPT_MILLIS[0];
+                return false;
+            }
+            self.backoff.note_transfer(shard, to.node(), is_urgent, now);
+            let status = view.led.iter().find(|it| it.shard == shard);
+            let millis = status.map_or(0, |it| it.health.consumers / CONSUMERS_PER_MILLI);
+            self.moved_at = Time(self.moved_at.0.max(now.0) + millis);
+            true
         });
         let is_busy = waits || !steps.is_empty() || !are_settled(view.directory, view.led.iter());
         Steps { steps, is_busy }
-    }
-
-    /// Whether this node has recently transferred a shard's leadership twice. Two nodes can each
-    /// regard only the other as healthy, and would pass it back and forth without a pause.
-    fn keeps_returning(&self, shard: ShardId) -> bool {
-        let terms = (shard, Term(0))..=(shard, Term(u64::MAX));
-        self.transferred.range(terms).count() >= 2
-    }
-
-    /// Records an attempt to transfer a leadership. Returns false if it was already offered
-    /// recently.
-    fn begin_transfer(
-        &mut self,
-        leadership: (ShardId, Term),
-        to: NodeId,
-        view: &View<'_>,
-        now: Time,
-    ) -> bool {
-        if self.transferred.contains_key(&leadership) {
-            return false;
-        }
-        self.transferred.insert(leadership, now);
-        self.returns.note_transfer(leadership, to, now);
-        let status = view.led.iter().find(|it| it.shard == leadership.0);
-        let millis = status.map_or(0, |it| it.health.consumers / CONSUMERS_PER_MILLI);
-        self.moved_at = Time(self.moved_at.0.max(now.0) + millis);
-        true
     }
 
     fn note_down(&mut self, view: &View<'_>, now: Time) {
@@ -235,7 +180,7 @@ impl Driver {
         let mut plan = plan(directory, reports, &self.down, &self.options, now);
         let led = led(replicas(reports));
         self.load.sample(&led, now);
-        let is_healthy = |it: &ShardStatus| it.health.impaired.is_empty();
+        let is_healthy = |it: &ShardStatus| it.health.impaired().next().is_none();
         let is_calm = plan.next == Next::Nothing && plan.blocked.is_empty() && self.down.is_empty();
         if is_calm && led.values().all(is_healthy) {
             let changes = self.load.exchange(directory, now);
@@ -257,48 +202,20 @@ impl Driver {
     }
 }
 
-/// Whether a node is still catching up as a voter, so that it would be slow to take over the many
-/// consumers of `shard`.
-fn is_too_busy(node: NodeId, shard: ShardId, led: &[ShardStatus]) -> bool {
-    let many = TRANSFER_BURST_MILLIS * CONSUMERS_PER_MILLI;
-    let lags = |status: &ShardStatus| {
-        let mut lagging = status.health.lagging.iter();
-        lagging.any(|it| it.node() == node && status.members.votes(*it))
-    };
-    led.iter()
-        .any(|it| it.shard == shard && it.health.consumers > many)
-        && led.iter().any(lags)
+fn draining(directory: &Directory, node: NodeId) -> Option<Impediment> {
+    let row = directory.nodes.get(&node);
+    let is_draining = row.is_some_and(|it| it.value.state != NodeState::Active);
+    is_draining.then_some(Impediment::Draining)
 }
 
-/// The voter that should lead a shard: the first in its row, unless a voter is impaired. The row
+/// The voter that should lead a shard: the first in its row, unless that has an impediment. The row
 /// does not change for that, so the leadership returns when that voter recovers.
 #[must_use]
-pub fn preferred_leader(
-    directory: &Directory,
-    status: &ShardStatus,
-    is_reachable: impl Fn(NodeId) -> bool,
-) -> Option<ReplicaId> {
+pub fn preferred_leader(directory: &Directory, status: &ShardStatus) -> Option<ReplicaId> {
     let voters = &directory.replicas.get(&status.shard)?.value.voters;
-    let rank = |voter: &ReplicaId| {
-        let node = directory.nodes.get(&voter.node());
-        let is_active = node.is_some_and(|it| it.value.state == NodeState::Active);
-        let is_able = is_reachable(voter.node()) && !status.health.lagging.contains(voter);
-        let is_impaired = status.health.impaired.contains(voter);
-        let is_first = voters.first() == Some(voter) && !is_impaired;
-        (
-            is_able,
-            is_active,
-            !is_impaired,
-            is_first,
-            status.replica == Some(*voter),
-        )
-    };
-    // Each shard starts at another voter, which spreads the leaderships over equal candidates.
-    let rotated = voters
-        .iter()
-        .cycle()
-        .skip(status.shard.0 as usize % voters.len().max(1));
-    rotated.take(voters.len()).copied().max_by_key(rank)
+    let draining = |node| draining(directory, node);
+    let best = leadership::successor(status, voters, voters.first().copied(), &draining);
+    best.map(|it| it.0)
 }
 
 /// Computes the next change of the rows from the nodes' reports.

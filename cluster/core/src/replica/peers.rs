@@ -335,6 +335,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             | PeerMessage::LeaseRequest { .. }
             | PeerMessage::DefinitionsLease { .. }
             | PeerMessage::Disk(_)
+            | PeerMessage::Handover { .. }
             | PeerMessage::Steadiness(_)
             | PeerMessage::Post { .. } => {}
             PeerMessage::Leader { node, term } => {

@@ -192,8 +192,10 @@ impl LeaderGate {
 /// better then, so the [`LeaderGate`] does not apply. A disk that is only slow can wait.
 pub(super) fn must_yield(led: &[ShardStatus]) -> bool {
     led.iter().any(|status| {
-        let impaired = &status.health.impaired;
-        status.health.is_blocked && status.replica.is_some_and(|me| impaired.contains(&me))
+        status.health.is_blocked
+            && status
+                .replica
+                .is_some_and(|me| status.health.is_impaired(me))
     })
 }
 

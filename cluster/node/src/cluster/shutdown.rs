@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use warren_cluster_core::ids::ShardId;
 use warren_cluster_core::lane::ShardStatus;
-use warren_cluster_core::members::steps::{self, Step};
+use warren_cluster_core::members::steps;
 
 use crate::cluster::Cluster;
 use crate::cluster::connectivity::LinkMap;
@@ -62,10 +62,7 @@ impl Cluster {
                 last.is_none_or(|at| at.elapsed() > TRANSFER_RETRY)
             };
             let due = shared.filter(|status| is_due(&status.shard));
-            let steps = due.filter_map(|status| {
-                let target = steps::transfer_target(status, &targets)?;
-                Some((status.shard, Step::TransferLeadership(target)))
-            });
+            let steps = due.filter_map(|it| Some((it.shard, steps::before_stop(it, &targets)?)));
             let steps: Vec<_> = steps.collect();
             let now = Instant::now();
             offered.extend(steps.iter().map(|(shard, _)| (*shard, now)));

@@ -133,7 +133,7 @@ where
     fn act(&self, steps: Vec<(ShardId, Step)>) {
         self.submit(steps.into_iter().map(|(shard, step)| match step {
             Step::Change(changes) => Input::ChangeMembers { shard, changes },
-            Step::TransferLeadership(to) => Input::TransferLeadership { shard, to },
+            Step::TransferLeadership(to, reason) => Input::TransferLeadership { shard, to, reason },
         }));
     }
 

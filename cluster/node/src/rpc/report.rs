@@ -8,6 +8,7 @@ use warren_cluster_core::ids::{Index, NodeId, ReplicaId, ShardId, Term};
 use warren_cluster_core::lane::{
     CatchUp, DiskStatus, Failures, PeerStatus, ShardHealth, ShardStatus,
 };
+use warren_cluster_core::leadership::{Impediment, Reason};
 use warren_cluster_core::machine::RoundTrips;
 use warren_cluster_core::placement::driver::Report;
 
@@ -43,7 +44,16 @@ pub(crate) fn encode_replica(status: &ShardStatus) -> Option<proto::Replica> {
 fn encode_health(health: &ShardHealth) -> proto::Health {
     proto::Health {
         lagging: health.lagging.iter().map(|id| id.0).collect(),
-        impaired: health.impaired.iter().map(|id| id.0).collect(),
+        impaired: health.impaired().map(|id| id.0).collect(),
+        impediments: health
+            .impediments
+            .iter()
+            .map(|(id, it)| proto::Impediment {
+                replica: id.0,
+                code: *it as u32,
+            })
+            .collect(),
+        leader_reason: health.leader_reason.map(|it| it.code().into()),
         blocked: health.is_blocked,
         bytes: health.bytes,
         work: health.work,
@@ -102,6 +112,21 @@ fn decode_peers(peers: proto::Peers) -> PeerStatus {
     }
 }
 
+fn decode_impediments(health: &proto::Health) -> Vec<(ReplicaId, Impediment)> {
+    if health.impediments.is_empty() {
+        // A node of 0.5.0 names no cause.
+        let impaired = health.impaired.iter();
+        return impaired
+            .map(|id| (ReplicaId(*id), Impediment::SlowDisk))
+            .collect();
+    }
+    let decode = |it: &proto::Impediment| {
+        let impediment = Impediment::from_code(it.code.try_into().ok()?)?;
+        Some((ReplicaId(it.replica), impediment))
+    };
+    health.impediments.iter().filter_map(decode).collect()
+}
+
 fn decode_health(replica: &proto::Replica) -> ShardHealth {
     let Some(health) = &replica.health else {
         let enough = replica.committed.saturating_sub(OLD_LAG_ENTRIES);
@@ -116,7 +141,10 @@ fn decode_health(replica: &proto::Replica) -> ShardHealth {
     };
     ShardHealth {
         lagging: health.lagging.iter().copied().map(ReplicaId).collect(),
-        impaired: health.impaired.iter().copied().map(ReplicaId).collect(),
+        impediments: decode_impediments(health),
+        leader_reason: health
+            .leader_reason
+            .map(|it| Reason::from_code(it.try_into().unwrap_or(0))),
         is_blocked: health.blocked,
         consumers: 0,
         bytes: health.bytes,

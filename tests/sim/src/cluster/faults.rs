@@ -3,6 +3,7 @@
 use warren_cluster_core::ids::{NodeId, ShardId};
 use warren_cluster_core::inbox::Input;
 use warren_cluster_core::lane;
+use warren_cluster_core::leadership::Reason;
 use warren_cluster_core::members::NodeState;
 
 use super::bandwidth::CLASSES;
@@ -301,7 +302,8 @@ impl Cluster {
             };
             let led = node.leads().into_iter().find(|it| it.shard == shard);
             if let Some(to) = led.and_then(|it| it.members.on(to)) {
-                node.push(Input::TransferLeadership { shard, to });
+                let reason = Reason::Preferred;
+                node.push(Input::TransferLeadership { shard, to, reason });
             }
         }
     }
@@ -499,7 +501,8 @@ impl Cluster {
             let successor = voters.copied().find(|id| id.node() != me);
             if let Some(to) = successor {
                 let shard = status.shard;
-                node.push(Input::TransferLeadership { shard, to });
+                let reason = Reason::Preferred;
+                node.push(Input::TransferLeadership { shard, to, reason });
             }
         }
         node.close();

@@ -55,7 +55,7 @@ pub(super) fn work(driver: &mut Driver, node: &mut Node, reports: Option<&Report
     for (shard, step) in steps {
         node.push(match step {
             Step::Change(changes) => Input::ChangeMembers { shard, changes },
-            Step::TransferLeadership(to) => Input::TransferLeadership { shard, to },
+            Step::TransferLeadership(to, reason) => Input::TransferLeadership { shard, to, reason },
         });
     }
 }

@@ -103,6 +103,7 @@ impl Driver for Node {
             Notice::Role { shard, term } => self.led.extend(term.map(|term| (shard, term))),
             Notice::Corruption(damage) => self.damaged.push(damage),
             Notice::Refused
+            | Notice::Leader(_)
             | Notice::Discarded(..)
             | Notice::Fenced
             | Notice::RoutingGap { .. } => {}

@@ -56,7 +56,7 @@ pub(super) fn assess(assessor: &mut Assessor<'_>) {
 
 fn add_disk(assessor: &mut Assessor<'_>, id: NodeId, report: &Report) {
     // An older node reports its disk only to the lanes of other nodes.
-    let mut impaired = replicas(assessor.facts.replicas).flat_map(|it| &it.health.impaired);
+    let mut impaired = replicas(assessor.facts.replicas).flat_map(|it| it.health.impaired());
     let is_full = match report.disk {
         Some(disk) => disk.free_bytes.is_none(),
         None => impaired.any(|it| it.node() == id),

@@ -271,7 +271,7 @@ impl Lag {
     fn of(cluster: &Cluster<'_>, leader: &ShardStatus, id: ReplicaId, is_settled: bool) -> Self {
         let own = cluster.own_status(leader.shard, id);
         let catch_up = own.and_then(|it| it.health.catch_up);
-        if catch_up.is_some_and(|it| it.waits_for_space) || leader.health.impaired.contains(&id) {
+        if catch_up.is_some_and(|it| it.waits_for_space) || leader.health.is_impaired(id) {
             return Self::Behind;
         }
         if !leader.members.votes(id) {

@@ -1,4 +1,4 @@
-//! Decides whether a replica is unfit to lead, and moves the leadership to a better voter.
+//! Decides whether a replica is unfit to lead, and resigns.
 
 use raft::StateRole;
 
@@ -52,25 +52,22 @@ impl Group {
         }
     }
 
-    /// Transfers the leadership to the best successor, at most once per term.
-    pub(super) fn yield_leadership(&mut self) {
-        let raft = &self.node.raft;
-        if raft.state != StateRole::Leader || self.lease_given_up == Some(raft.term) {
-            return;
-        }
-        self.resigned_in = Some(raft.term);
-        let successor = self.successor();
-        match successor.map(|successor| self.transfer(successor)) {
-            Some(Ok(())) => {}
-            Some(Err(_)) | None => self.step_down(),
-        }
+    /// Whether this replica leads although it is unfit, or was demoted to a learner. It resigns at
+    /// most once per term.
+    pub(in crate::consensus) fn must_resign(&self) -> bool {
+        let (raft, members) = (&self.node.raft, self.members());
+        raft.state == StateRole::Leader
+            && self.lease_given_up != Some(raft.term)
+            && (!members.votes(self.id()) || (self.is_unfit() && !members.is_sole_voter(self.id())))
     }
 
-    /// The responsive voter with the longest log, or else the silent voter with the longest log.
-    fn successor(&self) -> Option<ReplicaId> {
-        let voters = self.members().voters.iter().copied();
-        let others = voters.filter(|voter| *voter != self.id());
-        others.max_by_key(|voter| (!self.is_silent(*voter), self.matched(*voter)))
+    /// Transfers the leadership, or steps down if that is impossible.
+    pub(in crate::consensus) fn resign(&mut self, successor: Option<ReplicaId>) {
+        self.resigned_in = Some(self.node.raft.term);
+        if successor.is_none_or(|it| self.transfer(it).is_err()) {
+            self.step_down();
+            self.lease = self.lease();
+        }
     }
 
     /// Whether another voter has missed several heartbeats.

@@ -540,9 +540,11 @@ impl Cluster {
         let other = self.any_node();
         let to = crate::lane::founding(shard, self.nodes[other].id);
         if self.nodes[at].lane.is_some() && other != at {
-            self.nodes[at]
-                .inputs
-                .push_back(Input::TransferLeadership { shard, to });
+            self.nodes[at].inputs.push_back(Input::TransferLeadership {
+                shard,
+                to,
+                reason: crate::leadership::Reason::Preferred,
+            });
         }
     }
 
@@ -708,7 +710,11 @@ fn leader_with_a_skewed_clock_transfers_its_leaderships() {
         for (at, shard, to) in moves {
             cluster.nodes[at]
                 .inputs
-                .push_back(Input::TransferLeadership { shard, to });
+                .push_back(Input::TransferLeadership {
+                    shard,
+                    to,
+                    reason: crate::leadership::Reason::Preferred,
+                });
         }
         cluster.advance(1_000_000);
         assert_eq!(led(&cluster), led_now, "seed {seed}");

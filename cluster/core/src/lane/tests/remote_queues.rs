@@ -201,7 +201,11 @@ impl Net {
 
     /// Asks a node to transfer its leadership of a shard.
     pub(super) fn transfer(&mut self, shard: ShardId, at: usize, to: ReplicaId) {
-        let transfer = Input::TransferLeadership { shard, to };
+        let transfer = Input::TransferLeadership {
+            shard,
+            to,
+            reason: crate::leadership::Reason::Preferred,
+        };
         self.nodes[at].inputs.push_back(transfer);
         self.run();
     }

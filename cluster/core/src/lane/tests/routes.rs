@@ -8,6 +8,7 @@ use super::remote_queues::Net;
 use crate::batch::Outcome;
 use crate::ids::{NodeId, ShardId, Term};
 use crate::inbox::Input;
+use crate::leadership::{Impediment, LeaderChange, Reason, Stage};
 use crate::members::CLUSTER_VERSION;
 use crate::members::fixtures::bootstrap_rows;
 
@@ -281,6 +282,21 @@ fn node_with_mostly_failed_links_resigns_and_is_offered_no_leadership() {
     let after = leaders(&net);
     let (_, successor) = after[0].expect("a leader is elected");
     assert_ne!(successor, net.id(leader));
+    let reason = Reason::Impeded(Impediment::PoorLinks);
+    for (at, stage) in [
+        (leader, Stage::Offered { to: successor }),
+        (successor.0 as usize - 1, Stage::Began),
+    ] {
+        let change = LeaderChange {
+            shard: SHARD,
+            reason,
+            stage,
+        };
+        assert!(
+            net.nodes[at].outputs.leader_changes.contains(&change),
+            "{change:?}"
+        );
+    }
     let status = net.lane(leader).status(SHARD).expect("knows the shard");
     let replica = status.replica.expect("has a replica");
     net.transfer(SHARD, successor.0 as usize - 1, replica);

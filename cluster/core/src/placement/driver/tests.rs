@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::*;
 use crate::consensus::Members;
-use crate::ids::Index;
+use crate::ids::{Index, Term};
 use crate::lane::founding;
 use crate::members::fixtures::{bootstrap_rows, node};
 use crate::members::{CertificateAuthority, Replicas, Versioned};
@@ -14,6 +14,7 @@ const SHARD: ShardId = ShardId(1);
 const FIRST: NodeId = NodeId(1);
 const SECOND: NodeId = NodeId(2);
 const TOKEN: u64 = 1;
+const KEPT_MILLIS: u64 = LEADERSHIP_KEPT_MILLIS[0];
 
 struct World {
     rows: Rows,
@@ -82,7 +83,7 @@ impl World {
         };
         let is_leaving = |node| Some(node) == leaving;
         let steps = self.driver.step(&view, is_leaving, Time(now)).steps;
-        let is_transfer = |it: &(ShardId, Step)| matches!(it.1, Step::TransferLeadership(_));
+        let is_transfer = |it: &(ShardId, Step)| matches!(it.1, Step::TransferLeadership(..));
         steps.iter().filter(|it| is_transfer(it)).count()
     }
 
@@ -110,16 +111,22 @@ impl World {
     }
 }
 
+/// Gives the voters at these positions a slow disk.
+fn impair(led: &mut ShardStatus, positions: &[usize]) {
+    let slow = |at: &usize| (led.members.voters[*at], Impediment::SlowDisk);
+    led.health.impediments = positions.iter().map(slow).collect();
+}
+
 #[test]
 fn new_leadership_is_kept_briefly_and_its_transfer_is_then_retried() {
     let mut world = World::new();
     let led = world.want_second();
     assert_eq!(world.transfers(&led, None, 0), 0, "it is new");
-    assert_eq!(world.transfers(&led, None, LEADERSHIP_KEPT_MILLIS - 1), 0);
-    let offered = LEADERSHIP_KEPT_MILLIS;
+    assert_eq!(world.transfers(&led, None, KEPT_MILLIS - 1), 0);
+    let offered = KEPT_MILLIS;
     assert_eq!(world.transfers(&led, None, offered), 1);
     assert_eq!(world.transfers(&led, None, offered + 1), 0, "was offered");
-    let again = offered + TRANSFER_AGAIN_MILLIS;
+    let again = offered + KEPT_MILLIS;
     assert_eq!(
         world.transfers(&led, None, again),
         1,
@@ -136,7 +143,7 @@ fn leadership_that_keeps_returning_is_kept_for_longer_each_time() {
         led.leader = Some((Term(term), FIRST));
         assert_eq!(world.seconds_until_transfer(&led, &mut now), seconds);
     }
-    now += 600_000;
+    now += crate::timing::FAILURE_WINDOW_MILLIS;
     led.leader = Some((Term(20), FIRST));
     assert_eq!(world.seconds_until_transfer(&led, &mut now), 5);
     led.leader = Some((Term(24), FIRST));
@@ -168,10 +175,11 @@ fn leadership_that_returns_for_a_known_reason_is_not_kept_for_longer() {
             let row = world.directory.replicas.get_mut(&SHARD).expect("assigned");
             match reason {
                 "restart" => reachable.clear(),
-                "impairment" => led.health.impaired = vec![led.members.voters[0]],
+                "impairment" => impair(&mut led, &[0]),
                 "move" => row.value.voters.truncate(1),
                 _ => row.value.voters.reverse(),
             }
+            led.leader = Some((Term(term + 2), FIRST));
             let view = View {
                 node: FIRST,
                 directory: &world.directory,
@@ -188,7 +196,7 @@ fn stopping_node_gets_no_leadership() {
     let mut world = World::new();
     let led = world.want_second();
     assert_eq!(world.transfers(&led, None, 0), 0, "it is new");
-    let late = LEADERSHIP_KEPT_MILLIS;
+    let late = KEPT_MILLIS;
     assert_eq!(world.transfers(&led, Some(SECOND), late), 0);
     assert_eq!(world.transfers(&led, None, late), 1, "it has come back");
 }
@@ -249,7 +257,7 @@ fn leadership_leaves_a_bad_disk_immediately_and_does_not_move_to_one() {
         let mut world = World::new();
         let mut led = world.want_second();
         world.transfers(&led, None, 0);
-        led.health.impaired = impaired.iter().map(|at| led.members.voters[*at]).collect();
+        impair(&mut led, impaired);
         assert_eq!(world.transfers(&led, None, now), expected, "{impaired:?}");
     }
 }
@@ -258,8 +266,8 @@ fn leadership_leaves_a_bad_disk_immediately_and_does_not_move_to_one() {
 fn impaired_node_pauses_before_it_transfers_a_leadership_that_keeps_returning() {
     let mut world = World::new();
     let mut led = world.want_second();
-    led.health.impaired = Vec::from_iter(led.replica);
-    let later = 600 + LEADERSHIP_KEPT_MILLIS;
+    impair(&mut led, &[1]);
+    let later = 600 + KEPT_MILLIS;
     for (term, now, transfers) in [(1, 0, 1), (3, 300, 1), (5, 600, 0), (5, later, 1)] {
         led.leader = Some((Term(term), FIRST));
         assert_eq!(world.transfers(&led, None, now), transfers, "at {now}");
@@ -271,29 +279,8 @@ fn transfer_of_many_consumers_delays_the_next_transfer() {
     let mut world = World::new();
     let mut led = world.want_second();
     led.health.consumers = 60_000 * CONSUMERS_PER_MILLI;
-    let kept = LEADERSHIP_KEPT_MILLIS;
+    let kept = KEPT_MILLIS;
     for (now, transfers) in [(0, 0), (kept, 1), (kept + 59_000, 0), (kept + 60_000, 1)] {
         assert_eq!(world.transfers(&led, None, now), transfers, "at {now}");
-    }
-}
-
-#[test]
-fn shard_with_many_consumers_is_not_transferred_to_a_lagging_node() {
-    for (consumers, lags, waits) in [
-        (10_000, true, true),
-        (10_000, false, false),
-        (10, true, false),
-    ] {
-        let mut moving = World::new().want_second();
-        let mut other = ShardStatus {
-            shard: ShardId(2),
-            ..moving.clone()
-        };
-        moving.health.consumers = consumers;
-        other
-            .health
-            .lagging
-            .extend(lags.then_some(other.members.voters[0]));
-        assert_eq!(is_too_busy(SECOND, SHARD, &[moving, other]), waits);
     }
 }

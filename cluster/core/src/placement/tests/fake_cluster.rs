@@ -298,10 +298,12 @@ impl FakeCluster {
             .filter(|status| self.is_led(status.shard))
             .cloned()
             .collect();
-        let steps = steps::all(&self.directory.replicas, &led, &alive, usize::MAX);
+        let steps = steps::all(&self.directory.replicas, &led, &alive, usize::MAX, &|_| {
+            None
+        });
         for (shard, step) in &steps {
             match step {
-                Step::TransferLeadership(to) => {
+                Step::TransferLeadership(to, _) => {
                     let status = self.known.shards.get_mut(shard).expect("is led");
                     assert!(status.members.voters.contains(to) && alive.contains(&to.node()));
                     assert_ne!(status.replica, Some(*to));

@@ -39,6 +39,7 @@ export function ShardTable({ cluster: { nodes, shards } }: { cluster: Schema["Cl
       sort: "leader",
       cell: ({ leader }) => <ObjectLink kind="node" name={member(leader)?.name ?? ""} />,
     },
+    { label: "Last move", cell: ({ leader_reason }) => leader_reason },
     {
       label: "Replicas",
       cell: ({ replicas }) => <span class="badges">{replicas.map(replicaBadge)}</span>,

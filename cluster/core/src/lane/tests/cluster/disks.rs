@@ -219,7 +219,11 @@ fn a_disk_is_slow_only_in_comparison_with_the_others() {
             node.slow_micros = millis * 1000;
         }
         cluster.publish(first, 150);
-        assert_eq!(cluster.health(first).impaired.len(), impaired, "{millis:?}");
+        assert_eq!(
+            cluster.health(first).impaired().count(),
+            impaired,
+            "{millis:?}"
+        );
     }
 }
 

@@ -42,9 +42,9 @@ fn all_nodes_avoid_a_node_after_its_crashes_but_not_after_graceful_restarts() {
     for (is_graceful, expected) in [(false, &[NodeId(1)][..]), (true, &[])] {
         let cluster = after_restarts(1, is_graceful);
         for at in 0..3 {
-            let impaired = status(&cluster, at).health.impaired;
+            let health = status(&cluster, at).health;
             assert_eq!(
-                Vec::from_iter(impaired.iter().map(|it| it.node())),
+                Vec::from_iter(health.impaired().map(|it| it.node())),
                 expected
             );
         }
