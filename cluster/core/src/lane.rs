@@ -66,6 +66,7 @@ mod store;
 mod tests;
 mod ticks;
 mod transfer;
+mod waits;
 
 pub use crate::ids::founding;
 use crate::ids::{Instant, NodeId, Now, ShardId, Term};
@@ -82,6 +83,7 @@ pub use admission::DiskAlarm;
 pub use clock::WALL_CLOCK_GAIN_MILLIS;
 pub use options::Options;
 pub use status::{LaneMemory, LaneMetrics};
+pub use waits::{Wait, WaitCause};
 
 use clock::WallClock;
 use commits::CommitTracker;
@@ -107,6 +109,7 @@ use stalled_batches::StalledBatches;
 use store::SharedResources;
 use ticks::Ticker;
 use transfer::Transfers;
+use waits::Waits;
 
 /// The position in `Lane::rows` of the replicated definitions, which are shard 0.
 const DEFINITIONS: usize = 0;
@@ -223,6 +226,7 @@ pub struct Lane<M: Machine, T> {
     held_publishes: HeldPublishes<T>,
     stalled: StalledBatches,
     large_entries: LargeEntryQueue,
+    waits: Waits,
     /// During a memory alarm, the smallest size that the unlogged bodies have had at an admission.
     alarm_floor_bytes: Option<u64>,
 

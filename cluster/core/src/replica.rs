@@ -650,6 +650,11 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         self.unanswered_bytes() > 0 || !self.proposals.is_empty() || entries
     }
 
+    /// The numbers of this node's batches that were ever accepted, and answered.
+    pub(crate) fn batch_counts(&self) -> (u64, u64) {
+        (self.origin.accepted(), self.origin.answered())
+    }
+
     /// Bytes of this node's batches that wait for their outcome.
     pub(crate) fn unanswered_bytes(&self) -> usize {
         self.origin.bytes() + self.paced.bytes()

@@ -111,3 +111,9 @@ pub const HUNG_DISK_MILLIS: u64 = 500;
 /// For how long a node keeps a leadership before it transfers it, by the number of times that the
 /// leadership has come back. The preferred leader may be stopping, or may have only just started.
 pub const LEADERSHIP_KEPT_MILLIS: [u64; 5] = [5_000, 5_000, 20_000, 80_000, 300_000];
+
+/// A publish that waits for this long is a critical problem.
+pub const STALLED_PUBLISH_MILLIS: u64 = 5_000;
+/// A node whose disk has hung for this long disconnects the clients that wait for its definitions,
+/// so that they move to another node.
+pub const RELEASE_CLIENTS_MILLIS: u64 = 7_000;

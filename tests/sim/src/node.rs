@@ -537,6 +537,7 @@ impl Node {
             shards: &self.options.lane.shards,
             home: self.home,
             definitions_valid_until: self.lane.definitions_valid_until(),
+            disk_wait_millis: self.lane.disk_wait_millis(self.beginning.now()),
             propagated: self.lane.propagated(),
         };
         let mut work = Work::default();
@@ -647,6 +648,7 @@ impl Node {
             shards: &self.options.lane.shards,
             home: self.home,
             definitions_valid_until: self.lane.definitions_valid_until(),
+            disk_wait_millis: self.lane.disk_wait_millis(self.beginning.now()),
             propagated: self.lane.propagated(),
         };
         let mut work = Work::default();

@@ -19,6 +19,8 @@ pub struct Env<'a> {
     pub home: NodeIncarnation,
     /// The end of the lease on this topology. After it, publishes wait (rule 10).
     pub definitions_valid_until: Instant,
+    /// For how long the node's disk has been busy with one write.
+    pub disk_wait_millis: u64,
     pub propagated: Propagated,
 }
 

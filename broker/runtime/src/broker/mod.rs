@@ -290,6 +290,7 @@ impl Broker {
     ) -> Env<'a> {
         Env {
             definitions_valid_until,
+            disk_wait_millis: self.lane().disk_wait_millis(),
             propagated: self.lane().propagated(),
             topology,
             replies: self,

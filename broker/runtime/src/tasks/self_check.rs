@@ -1,6 +1,8 @@
 //! Warns operators if this node cannot reach the definitions leader (which blocks publishers), has
 //! a skewed clock, or has a slow disk.
 
+use warren_cluster_core::timing::HUNG_DISK_MILLIS;
+
 use crate::broker::Broker;
 
 /// The last reported state.
@@ -18,7 +20,9 @@ impl SelfCheck {
         let stale = lane.is_behind();
         if stale != self.stale {
             self.stale = stale;
-            let text = if stale {
+            let text = if stale && lane.disk_wait_millis() > HUNG_DISK_MILLIS {
+                "cannot store definitions, because its disk does not respond: publishers are blocked"
+            } else if stale {
                 "cannot reach the definitions leader: publishers are blocked"
             } else {
                 "can reach the definitions leader again"

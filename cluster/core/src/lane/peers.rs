@@ -206,6 +206,12 @@ impl Peers {
         self.is_connected(node) && !self.is_suspected(node)
     }
 
+    /// Whether the node is responsive, and its route has no backlog of a second or so.
+    pub(super) fn delivers(&self, node: NodeId) -> bool {
+        let is_prompt = |peer: &Peer| peer.flows.iter().all(|it| !it.has_backlog(self.now));
+        self.is_responsive(node) && self.all.get(&node).is_some_and(is_prompt)
+    }
+
     fn is_suspected(&self, node: NodeId) -> bool {
         self.is_absent_for(node, SUSPECT_MILLIS, self.now)
     }

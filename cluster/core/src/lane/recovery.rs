@@ -159,6 +159,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             row_catch_up: RowCatchUp::default(),
             definitions_lease: DefinitionsLease::default(),
             leadership: Leadership::default(),
+            waits: super::Waits::default(),
             reconciler: Reconciler::default(),
             held_publishes: HeldPublishes::new(),
             stalled: StalledBatches::default(),

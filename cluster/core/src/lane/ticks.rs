@@ -182,6 +182,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         self.tick_queues(&mut tick, now);
         Replica::trim_batch_references(&mut self.queues, now.mono);
         self.review_reads();
+        self.waits.tick(&self.queues, now.mono);
         self.request_check(outputs);
         self.ticker.schedule(now, tick.is_needed, tick.can_wait);
         for (shard, impediment) in tick.resigning {

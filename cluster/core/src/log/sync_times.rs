@@ -78,14 +78,20 @@ impl Log {
         }
     }
 
+    /// The age of the write in flight, without a pause of the process.
+    pub(crate) fn running_write_micros(&self, now: Instant) -> u64 {
+        let times = &self.sync_times;
+        let since = times.write.map(|it| it.0.max(times.resumed));
+        since.map_or(0, |it| {
+            now.micros_since(it).min(times.measured.running_micros)
+        })
+    }
+
     /// The median time of recent writes with their syncs, in microseconds; 0 if there were none.
     #[must_use]
     pub fn typical_sync_micros(&self, now: Instant) -> u64 {
         let times = &self.sync_times;
-        let running = times
-            .write
-            .map_or(0, |(since, _)| now.micros_since(since.max(times.resumed)));
-        let running = running.min(times.measured.running_micros);
+        let running = self.running_write_micros(now);
         if running > HUNG_MICROS {
             return running;
         }

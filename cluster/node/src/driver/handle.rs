@@ -341,6 +341,14 @@ where
         self.shared().definitions_valid_until()
     }
 
+    /// For how many milliseconds the disk had been busy with one write at the lane's last step.
+    #[must_use]
+    pub fn disk_wait_millis(&self) -> u64 {
+        self.shared()
+            .disk_wait_millis
+            .load(std::sync::atomic::Ordering::Relaxed)
+    }
+
     /// The changes that every routing node is known to have.
     #[must_use]
     pub fn propagated(&self) -> Propagated {

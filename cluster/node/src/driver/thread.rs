@@ -68,6 +68,8 @@ pub(crate) struct Shared<M: Machine, T> {
     /// [`Lane::definitions_valid_until`] in microseconds. It is updated after the sink has received
     /// the definitions.
     definitions_valid_until: AtomicU64,
+    /// [`Lane::disk_wait_millis`] at the last step.
+    pub(crate) disk_wait_millis: AtomicU64,
     /// The fields of [`Lane::propagated`].
     propagated: [AtomicU64; 2],
     /// The offset of the wall clock from the monotonic clock at the lane's last step
@@ -184,6 +186,7 @@ where
             quit: AtomicBool::new(false),
             is_loaded: AtomicBool::new(false),
             definitions_valid_until: AtomicU64::new(0),
+            disk_wait_millis: AtomicU64::new(0),
             propagated: Default::default(),
             wall_ahead: AtomicI64::new(0),
             paused_after: AtomicU64::new(u64::MAX),
@@ -470,6 +473,8 @@ where
         self.paused_after.store(paused_after, Ordering::Release);
         let off = driver.lane.clock_skew_millis().unwrap_or(0);
         self.clock_off.store(off, Ordering::Relaxed);
+        let disk_wait = driver.lane.disk_wait_millis(now.mono);
+        self.disk_wait_millis.store(disk_wait, Ordering::Relaxed);
         self.publish_progress(driver);
         driver.outputs.clear();
         let ended = self.clock.mono();

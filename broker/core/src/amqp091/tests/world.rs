@@ -92,6 +92,7 @@ pub(crate) struct World {
     holds_transactions: bool,
     /// The end of the lease on the definitions.
     pub(crate) definitions_valid_until: Instant,
+    pub(crate) disk_wait_millis: u64,
     propagated: Propagated,
     pub(crate) waiting: VecDeque<(SessionId, Item)>,
     /// Unanswered lookups on other nodes, as client, node and token.
@@ -127,6 +128,7 @@ impl World {
             is_disk_full: false,
             holds_transactions: false,
             definitions_valid_until: Instant(u64::MAX),
+            disk_wait_millis: 0,
             propagated: Propagated::ALL,
             waiting: VecDeque::new(),
             catching_up: Vec::new(),
@@ -166,6 +168,7 @@ impl World {
             shards: &2,
             home: HOME,
             definitions_valid_until: self.definitions_valid_until,
+            disk_wait_millis: self.disk_wait_millis,
             propagated: self.propagated,
         }
     }
@@ -454,6 +457,7 @@ impl World {
                 shards: &2,
                 home: HOME,
                 definitions_valid_until: self.definitions_valid_until,
+                disk_wait_millis: self.disk_wait_millis,
                 propagated: self.propagated,
             };
             let consumed = session.handle_bytes(self.now, &env, unread, &mut work);
@@ -482,6 +486,7 @@ impl World {
             shards: &2,
             home: HOME,
             definitions_valid_until: self.definitions_valid_until,
+            disk_wait_millis: self.disk_wait_millis,
             propagated: self.propagated,
         };
         let session = &mut self.clients[client].session;
@@ -498,6 +503,7 @@ impl World {
             shards: &2,
             home: HOME,
             definitions_valid_until: self.definitions_valid_until,
+            disk_wait_millis: self.disk_wait_millis,
             propagated: self.propagated,
         };
         let session = &mut self.clients[client].session;
@@ -521,6 +527,7 @@ impl World {
                 shards: &2,
                 home: HOME,
                 definitions_valid_until: self.definitions_valid_until,
+                disk_wait_millis: self.disk_wait_millis,
                 propagated: self.propagated,
             };
             let session = &mut self.clients[at].session;
@@ -541,6 +548,7 @@ impl World {
             shards: &2,
             home: HOME,
             definitions_valid_until: self.definitions_valid_until,
+            disk_wait_millis: self.disk_wait_millis,
             propagated: self.propagated,
         };
         let session = &mut self.clients[client].session;
@@ -555,6 +563,7 @@ impl World {
             shards: &2,
             home: HOME,
             definitions_valid_until: self.definitions_valid_until,
+            disk_wait_millis: self.disk_wait_millis,
             propagated: self.propagated,
         };
         let session = &mut self.clients[client].session;
@@ -630,6 +639,7 @@ impl World {
                     shards: &2,
                     home: HOME,
                     definitions_valid_until: self.definitions_valid_until,
+                    disk_wait_millis: self.disk_wait_millis,
                     propagated: self.propagated,
                 };
                 let Socket {

@@ -16,6 +16,7 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use warren_cluster_core::ids::Instant;
+use warren_cluster_core::timing::{HUNG_DISK_MILLIS, RELEASE_CLIENTS_MILLIS};
 use warren_protocol::ReplyCode;
 
 use super::Endpoint;
@@ -27,12 +28,13 @@ use crate::shard::effect::Reply;
 /// The interval at which a waiting session checks whether the lease was renewed.
 const RECHECK_MILLIS: u64 = 50;
 const STALE: &str = "this node cannot reach the cluster's leader";
+const HUNG_DISK: &str = "this node's disk does not respond";
 /// The interval at which a publisher checks whether an import has finished. It is longer, because
 /// all clients of a vhost can wait for minutes.
 const IMPORT_RECHECK_MILLIS: u64 = 500;
 const IMPORTING: &str = "an import of this vhost is unfinished; repeat it if it was interrupted";
 /// A request fails after waiting this long for the lease, so that the client can try another node.
-/// Publishes wait without a limit.
+/// Publishes wait longer, because another node may be no better.
 const REQUEST_MILLIS_MAX: u64 = 30_000;
 /// A pause that an exceeded publish quota causes is reported to the client after this time.
 const FULL_MILLIS: u64 = 1000;
@@ -283,7 +285,7 @@ impl Endpoint {
     /// Checks the lease if that is due. Returns true if input that waited for it may resume.
     ///
     /// # Errors
-    /// If a request has waited for too long.
+    /// If a request has waited for too long, or if this node's disk has hung for too long.
     pub(crate) fn poll_definitions(&mut self, cx: &StepContext<'_, '_>) -> Result<bool, Exception> {
         if self.flow.stale.take_if(|at| *at <= cx.now).is_none() {
             return Ok(false);
@@ -298,7 +300,16 @@ impl Endpoint {
             return Ok(!self.flow.awaits_import);
         }
         self.wait_for_definitions(cx);
-        self.report_blocked(STALE);
+        let disk_millis = cx.env.disk_wait_millis;
+        if disk_millis >= RELEASE_CLIENTS_MILLIS {
+            let text = format!("{HUNG_DISK}; connect to another node");
+            return Err(Exception::new(ReplyCode::ConnectionForced, text));
+        }
+        self.report_blocked(if disk_millis > HUNG_DISK_MILLIS {
+            HUNG_DISK
+        } else {
+            STALE
+        });
         match self.flow.request_deadline {
             Some(by) if by.get() <= cx.now.0 => {
                 Err(Exception::new(ReplyCode::InternalError, STALE))

@@ -220,3 +220,20 @@ fn acknowledgement_overtakes_a_publish_that_waits_for_an_import() {
     world.disconnect(worker);
     assert_eq!(levels(world, "q1").ready, 0);
 }
+
+#[test]
+fn publisher_is_told_of_a_hung_disk_and_is_then_disconnected() {
+    let mut rig = Rig::new();
+    let (world, properties) = (&mut rig.world, warren_protocol::Properties::EMPTY);
+    let (publisher, idle) = (world.connect(), world.connect());
+    world.definitions_valid_until = world.now;
+    world.bytes(publisher, &publish_frames(1, "", "q1", properties, b"x"));
+    for (millis, expected) in [(1_000, "connection.blocked"), (7_000, "CONNECTION_FORCED")] {
+        world.disk_wait_millis = millis;
+        world.wait_ms(100);
+        world.bytes(publisher, &[]);
+        let said = world.said(publisher).concat();
+        assert!(said.contains(expected) && said.contains("disk"), "{said}");
+    }
+    assert!(world.said(idle).is_empty());
+}

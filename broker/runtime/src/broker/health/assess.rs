@@ -133,6 +133,7 @@ pub(super) fn assess(facts: Facts<'_>, before: &Memory) -> (Health, Memory) {
     members::assess(&mut assessor, &cluster);
     network::assess(&mut assessor, &cluster);
     resources::assess(&mut assessor);
+    super::waits::assess(&mut assessor);
     certificates::assess(&mut assessor);
     limits::assess(&mut assessor, &mutes);
     refusals::assess(&mut assessor);

@@ -138,6 +138,10 @@ kinds! {
         "Publishers are blocked" FREE_SPACE;
     NodePartitioned "node-partitioned" Replication Unavailable Node
         "Node cannot reach the definitions leader" CHECK_NETWORK;
+    DiskHung "disk-hung" Replication Unavailable Node "Disk does not respond"
+        "Check the node's disk and its kernel log. Stop the node if the disk does not recover.";
+    PublishesStalled "publishes-stalled" Replication Unavailable Node "Publishes are stalled"
+        "Check the disks and the network that the cause names, or reduce the load.";
     NodesSeparated "nodes-separated" Replication Unavailable Cluster
         "Nodes cannot reach each other" CHECK_NETWORK;
     MemoryAlarm "memory-alarm" Alarms Unavailable Node "Publishers are blocked"
@@ -287,7 +291,8 @@ impl Kind {
                 "Some queues of the cluster cannot accept messages."
             }
             Self::PublishesBlocked => "Publishes to some queues wait for disk space.",
-            Self::NodePartitioned => "The node blocks its publishers.",
+            Self::NodePartitioned | Self::DiskHung => "The node blocks its publishers.",
+            Self::PublishesStalled => "Some publishes wait for their confirms.",
             Self::CertificateExpired => "Clients that verify the certificate cannot connect.",
             Self::ConnectionsFailing => "The cluster cannot accept some connections.",
             Self::PublishesRefused => "Some clients get errors for their publishes.",

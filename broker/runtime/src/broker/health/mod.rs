@@ -35,6 +35,7 @@ mod suspensions;
 mod symptoms;
 #[cfg(test)]
 mod tests;
+mod waits;
 mod workload;
 
 pub use self::finding::{Assurance, Finding, Health, Listing, Object, ShardCounts, ShardState};

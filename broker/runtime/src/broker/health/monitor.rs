@@ -256,6 +256,8 @@ impl Broker {
             .get()
             .and_then(|it| it.channel_limit.as_ref());
         let (symptoms, collected) = lock(&self.health.symptoms).clone();
+        let now = self.lane().now().mono;
+        let wait = self.lane().inspect(|lane| lane.longest_wait(now));
         NodeReport {
             is_complete: true,
             resources: Resources {
@@ -270,6 +272,8 @@ impl Broker {
             },
             serves_clients: self.serves(),
             is_behind: self.lane().is_behind(),
+            disk_wait_ms: self.lane().disk_wait_millis(),
+            stalled_publish: wait.and_then(super::waits::StalledPublish::of),
             hears: cluster.running().iter().map(|it| it.0).collect(),
             shut_down: cluster.shut_down_nodes().iter().map(|it| it.0).collect(),
             uptime_ms: self.gauges.uptime().as_millis() as u64,

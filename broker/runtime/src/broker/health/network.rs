@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use warren_cluster_core::ids::{NodeId, ShardId};
+use warren_cluster_core::timing::STALLED_PUBLISH_MILLIS;
 
 use super::assess::{Assessor, Suspicion};
 use super::finding::{Object, ShardState, counted};
@@ -67,7 +68,15 @@ fn add_partitioned(assessor: &mut Assessor<'_>, serving: &[NodeId]) {
         return;
     }
     for &id in serving {
-        if assessor.facts.nodes[&id].is_behind
+        let report = &assessor.facts.nodes[&id];
+        if report.is_behind && report.disk_wait_ms >= STALLED_PUBLISH_MILLIS {
+            let cause = format!(
+                "A write has been running for {} s, so the node cannot store definitions, and \
+                 disconnects its publishers.",
+                report.disk_wait_ms / 1000
+            );
+            assessor.add_of_node(Kind::DiskHung, id, cause);
+        } else if report.is_behind
             && let Some(since_ms) = assessor.confirm(Suspicion::Behind(id))
         {
             let cause = "The node's definitions may be stale, so it blocks its publishers.";

@@ -25,6 +25,9 @@ pub(super) struct NodeReport {
     pub(super) serves_clients: bool,
     /// Its definitions may be stale, so it blocks its publishers.
     pub(super) is_behind: bool,
+    /// For how long its disk has been busy with one write.
+    pub(super) disk_wait_ms: u64,
+    pub(super) stalled_publish: Option<super::waits::StalledPublish>,
     /// The nodes from which it receives messages, directly or through a relay.
     pub(super) hears: Vec<u64>,
     /// The nodes that have announced a graceful shutdown to it, and have not returned.

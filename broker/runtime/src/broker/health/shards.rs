@@ -65,6 +65,15 @@ impl<'a> Cluster<'a> {
         }
     }
 
+    /// Whether a responding node is in contact with this one. A query can fail nevertheless, if its
+    /// link breaks while it is in flight.
+    pub(super) fn is_reached(&self, node: NodeId) -> bool {
+        self.known
+            .peers
+            .values()
+            .any(|it| it.reached.contains(&node))
+    }
+
     /// Whether the node was just admitted, and has not received any definitions.
     pub(super) fn is_joining(&self, node: NodeId) -> bool {
         let definitions = self.known.shards.get(&ShardId::DEFINITIONS);

@@ -167,7 +167,7 @@ fn unavailable_queues(assessor: &Assessor<'_>, cluster: &Cluster<'_>, mutes: &Mu
     let outages = outages.filter(|it| matches!(it.kind, Kind::NoLeader | Kind::NoMajority));
     let outages = Vec::from_iter(outages.flat_map(|it| it.shards.iter().copied()));
     let is_unavailable = |shard: ShardId| match shard.host() {
-        Some(node) => cluster.is_down(node),
+        Some(node) => cluster.is_down(node) && !cluster.is_reached(node),
         None => outages.contains(&shard),
     };
     let counts = facts.topology.queue_counts();

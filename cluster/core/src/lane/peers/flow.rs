@@ -81,6 +81,13 @@ impl Flow {
             .is_some_and(|due| due.plus_millis(SUSPECT_MILLIS) <= now)
     }
 
+    /// Whether work waits for long, even if the route is not at fault.
+    pub(super) fn has_backlog(&self, now: Instant) -> bool {
+        self.marks
+            .front()
+            .is_some_and(|it| it.1.plus_millis(SUSPECT_MILLIS) <= now)
+    }
+
     /// Forgets the delay so far, because the route is not its cause.
     pub(super) fn excuse(&mut self, now: Instant) {
         self.served_at = now;

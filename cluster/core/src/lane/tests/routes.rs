@@ -375,3 +375,32 @@ fn stopping_leader_refuses_only_the_batches_of_other_stopping_nodes() {
         assert_eq!(net.done(sender), [(3, outcome)]);
     }
 }
+
+#[test]
+fn longest_wait_names_its_shard_and_its_cause() {
+    use crate::lane::WaitCause;
+
+    for is_route in [true, false] {
+        let (mut net, [leader, one, other]) = three();
+        assert_stored(&mut net, one, SHARD, 1);
+        assert_eq!(net.lane(one).longest_wait(net.now.mono), None);
+        if is_route {
+            net.stalled_links.extend([(one, leader), (one, other)]);
+        } else {
+            net.nodes
+                .iter_mut()
+                .for_each(|it| it.disk.set_stalled(true));
+        }
+        net.propose_to(SHARD, one, 2, &[2]);
+        net.pass(6_000);
+        let wait = net.lane(one).longest_wait(net.now.mono).expect("waits");
+        let cause = match is_route {
+            true => WaitCause::Route(net.id(leader)),
+            false => WaitCause::Leader(net.id(leader)),
+        };
+        assert_eq!(
+            (wait.shard, wait.millis / 1000, wait.cause),
+            (SHARD, 5, cause)
+        );
+    }
+}

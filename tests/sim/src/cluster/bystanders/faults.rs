@@ -30,6 +30,7 @@ pub(super) enum Kind {
     Pause,
     Crash,
     FullDisk,
+    HungDisk,
     MemoryAlarm,
     StalledSubscriber,
     SlowProvider,
@@ -60,6 +61,7 @@ impl Fault {
             Kind::Pause,
             Kind::Crash,
             Kind::FullDisk,
+            Kind::HungDisk,
             Kind::MemoryAlarm,
             Kind::StalledSubscriber,
             Kind::SlowProvider,
@@ -100,7 +102,7 @@ impl Fault {
         self.host == host
             && matches!(
                 self.kind,
-                Kind::PacketLoss { .. } | Kind::Pause | Kind::Crash
+                Kind::PacketLoss { .. } | Kind::Pause | Kind::Crash | Kind::HungDisk
             )
     }
 
@@ -189,6 +191,7 @@ pub(super) fn apply_to_host(faults: &[Fault], cluster: &mut Cluster, at: usize) 
     }
     let host = &mut cluster.hosts[at];
     host.paused_until = if has(Kind::Pause) { u64::MAX } else { 0 };
+    host.disk.set_stalled(has(Kind::HungDisk));
     if !has(Kind::FullDisk) {
         host.disk_bytes = u64::MAX;
     } else if host.disk_bytes == u64::MAX {
