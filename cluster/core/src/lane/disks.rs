@@ -12,7 +12,7 @@ use super::peers::Peers;
 use super::store::SharedResources;
 use super::{DEFINITIONS, DiskStatus, Lane, queue_at};
 use crate::consensus::Consensus;
-use crate::ids::{Instant, NodeId, ReplicaId, ShardId};
+use crate::ids::{Instant, ReplicaId, ShardId};
 use crate::log::ReserveUse;
 use crate::machine::Machine;
 use crate::members;

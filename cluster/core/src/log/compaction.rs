@@ -60,7 +60,6 @@ impl Copies {
             victim: None,
             fresh: Vec::new(),
             needs_check: true,
-            uses_aliases: false,
         }
     }
 

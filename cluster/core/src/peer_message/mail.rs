@@ -202,6 +202,7 @@ mod tests {
     use super::super::tests::{joined, propose};
     use super::super::{can_wait, open};
     use super::*;
+    use crate::consensus::Message;
     use crate::ids::Term;
 
     #[test]
