@@ -133,8 +133,13 @@ fn unlogged_shard_commits_entries_immediately() {
     assert!(alone.ready().is_none());
 }
 
-fn tick(replica: &mut Consensus, now: Instant) {
+fn tick(replica: &mut Consensus, running: &[ReplicaId], now: Instant) {
     replica.tick(now);
+    if replica.must_resign() {
+        let members = replica.members().clone();
+        let mut others = running.iter().copied();
+        replica.resign(others.find(|it| members.votes(*it)));
+    }
     if now
         .micros_since(Instant(0))
         .is_multiple_of(1000 * HEARTBEAT_MILLIS)
@@ -215,12 +220,8 @@ impl Three {
         for _ in 0..count {
             self.now = self.now.plus_millis(TICK_MILLIS);
             let running = Vec::from_iter(self.replicas.keys().copied());
-            for (id, replica) in &mut self.replicas {
-                tick(replica, self.now);
-                if replica.must_resign() {
-                    let mut others = running.iter().copied().filter(|it| it != id);
-                    replica.resign(others.find(|it| replica.members().votes(*it)));
-                }
+            for replica in self.replicas.values_mut() {
+                tick(replica, &running, self.now);
             }
             self.settle();
         }
@@ -387,7 +388,7 @@ fn followers_learn_of_commits_immediately_or_with_the_next_message() {
 fn no_vote_is_granted_in_the_first_election_timeout_after_a_start() {
     let mut candidate = Consensus::new(start(1, &[1, 2])).expect("valid");
     let mut asked = Consensus::new(start(2, &[1, 2])).expect("valid");
-    tick(&mut asked, Instant(0));
+    tick(&mut asked, &[], Instant(0));
     candidate.campaign().expect("taken");
     let timeout = u64::from(ELECTION_TICKS) * TICK_MILLIS;
     let mut ask = |millis| {
@@ -450,7 +451,7 @@ fn snapshot_that_gets_no_response_is_withdrawn() {
         let mut announced = 0;
         for _ in 0..ticks {
             now = now.plus_millis(TICK_MILLIS);
-            tick(leader, now);
+            tick(leader, &[], now);
             while let Some(ready) = leader.ready() {
                 leader.on_persisted(ready.number);
                 for entry in &ready.committed {
@@ -508,7 +509,8 @@ fn assert_leader_is_replaced(change: fn(ReplicaId) -> MemberChange, ticks: u32) 
     let mut pass = |replicas: &mut BTreeMap<ReplicaId, Consensus>, ticks: u32| {
         for _ in 0..ticks {
             now = now.plus_millis(TICK_MILLIS);
-            replicas.values_mut().for_each(|it| tick(it, now));
+            let running = ids.map(ReplicaId);
+            replicas.values_mut().for_each(|it| tick(it, &running, now));
             settle(replicas, &mut applied, now);
         }
         let leads = replicas.iter().filter(|(_, it)| it.leader_term().is_some());
@@ -551,7 +553,7 @@ fn staggered_timeouts_elect_a_successor_soon_after_the_election_timeout() {
     let mut ticks_to_lead = |replicas: &mut BTreeMap<ReplicaId, Consensus>| {
         for ticks in 1..=4 * ELECTION_TICKS {
             now = now.plus_millis(TICK_MILLIS);
-            replicas.values_mut().for_each(|it| tick(it, now));
+            replicas.values_mut().for_each(|it| tick(it, &[], now));
             settle(replicas, &mut applied, now);
             let mut leads = replicas.iter().filter(|(_, it)| it.leader_term().is_some());
             if let Some((id, _)) = leads.next() {

@@ -147,6 +147,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
     /// refused or deferred the follower's batch.
     pub(super) fn note_forwarded(&mut self, from: NodeId, data: &Bytes) {
         if data.len() >= ENTRY_BYTES_MIN
+            && !self.shard().is_rows()
             && self.consensus.members().on(from).is_some()
             && let Some(entry) = self.consensus.entry(self.consensus.last().0)
             && std::ptr::eq(&entry.data[..], &data[..])

@@ -33,7 +33,7 @@ impl Pair {
         for ticks in 1..=60 {
             let now = Instant(0).plus_millis(ticks * TICK_MILLIS);
             for replica in replicas.values_mut() {
-                tick(replica, now);
+                tick(replica, &[], now);
             }
             settle(&mut replicas, &mut BTreeMap::new(), now);
         }

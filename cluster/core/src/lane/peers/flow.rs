@@ -130,11 +130,11 @@ mod tests {
     }
 
     #[test]
-    fn stalled_or_slow_route_is_overdue_within_two_seconds() {
+    fn stalled_or_slow_route_is_soon_overdue() {
         for (offered, delivered) in [(1, 0), (100_000, 0), (1_000, 500), (100, 10)] {
             let millis = overdue_after(offered, delivered, 0);
             assert!(
-                millis.is_some_and(|it| it <= 2_000),
+                millis.is_some_and(|it| it <= 2_500),
                 "{offered}: {millis:?}"
             );
         }

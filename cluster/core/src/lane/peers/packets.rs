@@ -265,6 +265,7 @@ mod tests {
         peers.set_link(NodeId(2), true);
         peers.set_link(NodeId(3), true);
         peers.set_route(NodeId(4), Some(NodeId(3)));
+        peers.dispatch(HeartbeatRound::None, &mut Vec::new(), 0);
         for (ends, forwarded) in [((2, 3), 1), ((4, 3), 0), ((2, 4), 0), ((2, 2), 0)] {
             assert!(receive(&mut peers, ends, (1, 0)).is_none());
             let mut mail = Vec::new();

@@ -483,6 +483,7 @@ fn node_that_applies_a_change_and_a_removal_in_one_step_waits_for_the_removed_me
     let leader = (0..5).find(leads).expect("a leader is elected");
     let (slow, removed) = ((leader + 1) % 5, (leader + 2) % 5);
     let others = || (0..5).filter(|at| *at != removed);
+    net.relays = false;
     put(&mut net, slow, 1);
     net.pass(400);
     assert_eq!(net.committed(slow), [1]);
@@ -557,7 +558,7 @@ fn transaction_that_a_relay_has_lost_is_resent_when_the_relay_ends() {
     net.pass(2_000);
     put(&mut net, one, 1);
     assert_eq!(net.committed(one), [1]);
-    // The relay stays in use for a moment after the link has reconnected.
+    // The relay stays in use during the probation of the link.
     net.link(leader, one);
     net.relays = false;
     let version = |net: &Net| net.lane(leader).rows[0].machine().version();
@@ -565,6 +566,6 @@ fn transaction_that_a_relay_has_lost_is_resent_when_the_relay_ends() {
     put(&mut net, one, 2);
     assert_eq!(version(&net), before, "the relay has lost it");
     net.relays = true;
-    net.pass(net.lane(one).options.resend_after_millis / 2);
+    net.pass(net.lane(one).options.resend_after_millis * 3 / 4);
     assert_eq!(net.committed(one), [2]);
 }

@@ -376,6 +376,7 @@ fn an_empty_start_survives_a_crash_between_its_steps() {
 fn a_batch_in_flight_that_the_survivor_has_is_not_stored_again() {
     let mut net = cluster(4, SHARD);
     assert_eq!(propose(&mut net, 3, 1), [stored(1)]);
+    net.relays = false;
     net.drop_silently(0, 3);
     assert_eq!(propose(&mut net, 3, 2), []);
     assert_eq!(values(&net, 2), [1, 2]);

@@ -10,6 +10,7 @@ const BREAK_MILLIS: u64 = 400;
 
 /// Lets a node's batch reach the leader while the link back is still disconnected.
 fn answered_late(net: &mut Net, node: usize, leader: usize, shard: ShardId, ticket: u32) {
+    net.relays = false;
     net.unlink(node, leader);
     net.propose_to(shard, node, ticket, &[u64::from(ticket)]);
     net.pass(BREAK_MILLIS);

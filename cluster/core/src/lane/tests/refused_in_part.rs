@@ -15,6 +15,7 @@ fn outcome_is_lost() -> (Net, usize, usize) {
     net.propose_to(SHARD, node, 1, &[1]);
     net.pass(400);
     assert_eq!(net.done(node), [(1, Outcome::Stored)]);
+    net.relays = false;
     net.unlink(node, leader);
     net.propose_to(SHARD, node, 2, &[LAST_THAT_FITS, 2]);
     net.link_one_way(node, leader);

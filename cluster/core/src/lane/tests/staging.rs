@@ -62,7 +62,9 @@ fn install_completes_if_its_sender_crashes_between_chunks() {
     net.pass(5_000);
     put(&mut net, 1, ROWS as u64);
     net.pass(5_000);
-    assert_eq!(net.nodes[JOINER].definitions.len(), ROWS + 1);
+    let definitions = &net.nodes[JOINER].definitions;
+    assert!(definitions.len() > ROWS);
+    assert_eq!(*definitions, net.nodes[1].definitions);
 }
 
 #[test]

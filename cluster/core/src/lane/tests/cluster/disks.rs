@@ -157,9 +157,9 @@ fn a_full_follower_stops_and_catches_up_once_the_backlog_fits() {
 
     // The remaining messages fit only after the consumed ones have left the disk.
     cluster.consume(1..=500);
-    // Only the leader counts the shard's work, so that value differs between replicas.
+    // Only the leader counts the shard's work, and knows why it leads.
     let mut expected = cluster.health(first);
-    expected.work = 0;
+    (expected.work, expected.leader_reason) = (0, None);
     assert_eq!(cluster.health(small), expected);
     cluster.assert_has(small, 501..=600);
 }
