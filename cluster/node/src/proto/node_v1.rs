@@ -71,7 +71,7 @@ pub struct Disk {
     #[prost(bool, tag = "4")]
     pub slow: bool,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Health {
     /// Replica ids.
     #[prost(uint64, repeated, tag = "1")]
@@ -92,6 +92,20 @@ pub struct Health {
     pub round_trip_node: u64,
     #[prost(uint64, tag = "8")]
     pub round_trips: u64,
+    #[prost(message, repeated, tag = "9")]
+    pub impediments: ::prost::alloc::vec::Vec<Impediment>,
+    /// Why the sender has become the leader, as a code of `leadership::Reason`.
+    #[prost(uint32, optional, tag = "10")]
+    pub leader_reason: ::core::option::Option<u32>,
+}
+/// A reason why a replica should not lead.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Impediment {
+    #[prost(uint64, tag = "1")]
+    pub replica: u64,
+    /// A code of `leadership::Impediment`.
+    #[prost(uint32, tag = "2")]
+    pub code: u32,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CatchUp {
