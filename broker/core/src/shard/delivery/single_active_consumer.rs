@@ -20,7 +20,10 @@ impl Delivery {
         }
         let choice = self.holders.choose(queue.active(), queue.is_quorum());
         let wanted = choice.active;
-        if wanted == queue.active() {
+        if wanted == queue.active() && self.extras.activating.is_some() {
+            // The command in flight will name another consumer.
+            self.holders.set_paused(true);
+        } else if wanted == queue.active() {
             self.holders.activate(wanted);
             self.holders.set_paused(choice.paused);
         } else if let Some(holder) = wanted {

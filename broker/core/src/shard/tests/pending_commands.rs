@@ -102,6 +102,29 @@ fn only_one_consumer_is_active_while_a_higher_priority_takes_over() {
     assert_eq!(delivered(&mut rig), [(2, 2)]);
 }
 
+/// A restarted node gives its new consumers the identifiers of earlier ones.
+#[test]
+fn consumer_with_the_identifier_of_the_last_active_one_waits_for_a_choice_in_flight() {
+    let options = QueueOptions {
+        single_active_consumer: true,
+        ..QueueOptions::default()
+    };
+    let mut rig = rig(false, &options);
+    attach(&mut rig, 1, 0);
+    rig.commit();
+    let session = SessionId(1);
+    rig.input(Input::SessionEnded { session });
+    rig.publish(&[queue_of(0)], None, b"one");
+    rig.publish(&[queue_of(0)], None, b"two");
+    rig.commit();
+    for session in [2, 1] {
+        attach(&mut rig, session, 0);
+        rig.flush();
+    }
+    rig.commit();
+    assert_eq!(delivered(&mut rig), [(2, 1)]);
+}
+
 /// An `if-empty` delete finds the queue empty, but a message is logged before the close command.
 #[test]
 fn failed_if_empty_close_does_not_cancel_other_closes() {
