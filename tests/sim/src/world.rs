@@ -69,6 +69,7 @@ struct World {
     alarm_until: u64,
     /// The wall clock has an offset of `clock_error_millis` until `clock_error_until`.
     clock_error_millis: i64,
+    began_with_wrong_clock: bool,
     clock_error_until: Instant,
     step: u64,
     next_id: u32,
@@ -136,6 +137,7 @@ impl World {
             short_until: 0,
             alarm_until: 0,
             clock_error_millis: 0,
+            began_with_wrong_clock: false,
             clock_error_until: Instant(0),
             step: 0,
             next_id: 0,
@@ -184,7 +186,11 @@ impl World {
     fn pass(&mut self, micros: u64) {
         self.now.mono.0 += micros;
         if self.clock_error_until <= self.now.mono {
-            self.clock_error_millis = 0;
+            // A node that has started with its clock behind sees the correction as a jump ahead.
+            let was_behind = std::mem::take(&mut self.clock_error_millis) < 0;
+            if std::mem::take(&mut self.began_with_wrong_clock) && was_behind {
+                self.checker.clock_was_ahead();
+            }
         }
         let wall = WALL_MILLIS + self.now.mono.0 / 1000;
         self.checker.now = Time(wall);
@@ -319,7 +325,9 @@ impl World {
         self.checker
             .record_corruptions(&node.take_corruptions(), true);
         node.show_shards(&mut self.checker);
-        self.checker.sees_length(0, node.too_long());
+        // A queue drops messages by a command, which must reach the disk.
+        let too_long = node.too_long().filter(|_| !self.disk.is_stalled());
+        self.checker.sees_length(0, too_long);
         for session in node.take_overdue() {
             let links = self.slots.iter_mut().filter_map(|slot| slot.link.as_mut());
             let mut links = links.chain(&mut self.broken);

@@ -306,6 +306,11 @@ impl SimDisk {
         self.stalled = stalled;
     }
 
+    #[must_use]
+    pub fn is_stalled(&self) -> bool {
+        self.stalled
+    }
+
     /// While this is set, every operation fails.
     pub fn set_failing(&mut self, failing: bool) {
         self.failing = failing;

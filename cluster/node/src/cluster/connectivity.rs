@@ -211,6 +211,7 @@ impl Cluster {
 mod tests {
     use warren_cluster_core::ids::{Index, ReplicaId, ShardId};
     use warren_cluster_core::lane::ShardHealth;
+    use warren_cluster_core::leadership::Impediment;
 
     use super::*;
 
@@ -272,7 +273,7 @@ mod tests {
             replica: Some(replica(1)),
             leader: None,
             health: ShardHealth {
-                impaired: vec![replica(impaired)],
+                impediments: vec![(replica(impaired), Impediment::SlowDisk)],
                 is_blocked,
                 ..ShardHealth::default()
             },

@@ -138,6 +138,7 @@ impl World {
         let is_new = |node: &Node| node.phase() == Phase::Opening;
         if self.node.as_ref().is_some_and(is_new) {
             self.checker.clock_was_wrong = true;
+            self.began_with_wrong_clock = true;
             if clock_error_millis > 0 {
                 self.checker.clock_was_ahead();
             }
