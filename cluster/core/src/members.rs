@@ -38,9 +38,6 @@ pub const ADMINS_SINCE: u32 = 2;
 /// The maximum number of administrators that have not expired.
 pub const ADMINS_MAX: usize = 1000;
 
-/// The first cluster version whose nodes can read [`crate::rows::Write::Leap`].
-pub const LEAPS_SINCE: u32 = 2;
-
 /// The first cluster version whose nodes recognise a [`crate::machine::Machine::gap_notice`].
 pub const GAP_NOTICES_SINCE: u32 = 6;
 
@@ -54,6 +51,9 @@ pub const KINDS_FIRST: u8 = 240;
 /// A version's new log entries, rows and peer messages are written only once the cluster has that
 /// version, because only then can every member read them.
 pub const CLUSTER_VERSION: u32 = 6;
+/// The cluster version of the previous release. Nodes do not link with older peers, so they use
+/// this version's features even if the cluster's row is lower (decision 0192).
+pub const OLDEST_CLUSTER_VERSION: u32 = 5;
 
 /// The kinds of the cluster's rows. Numbers are never reused.
 pub(crate) mod kind {

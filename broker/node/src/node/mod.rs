@@ -1,8 +1,8 @@
 //! Runs a node from startup to shutdown.
 //!
 //! Startup order: file descriptors, binding ports (so that a port conflict fails early), the
-//! metrics port with its probes, joining, opening and recovering the data directory, cluster
-//! services, default definitions, serving clients, the `ready` line.
+//! metrics port with its probes, joining, checking the peers' versions, opening and recovering the
+//! data directory, cluster services, default definitions, serving clients, the `ready` line.
 //!
 //! Shutdown order: transfer leadership, stop accepting clients, close connections with 320, write
 //! checkpoints, close peer links, exit.
@@ -28,7 +28,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::Context;
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use warren_cluster::cluster::Cluster;
+use warren_cluster::cluster::{Cluster, refuse_old_peers};
 use warren_cluster::task::{JoinHandle, spawn, spawn_blocking};
 use warren_cluster::{removal, vital};
 use warren_cluster_core::ids::Time;
@@ -174,6 +174,7 @@ async fn start(
     }
     formation::find_cluster(&config, readiness).await?;
     let port = cluster::prepare(&config, wall_clock(), shares.cluster).await?;
+    refuse_old_peers(&config.data_dir).await?;
     listeners::add_cluster_port(&mut ports, port.address());
     let first = |service| {
         let port = ports.iter().find(|port| port.service == service);

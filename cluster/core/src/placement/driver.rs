@@ -12,7 +12,7 @@ use crate::ids::{NodeId, ReplicaId, ShardId, Time};
 use crate::lane::{DiskStatus, PeerStatus, ShardStatus};
 use crate::leadership::{self, Impediment, Reason};
 use crate::members::steps::{self, Step};
-use crate::members::{Directory, NodeState};
+use crate::members::{Directory, KEYS_SINCE, NodeState, OLDEST_CLUSTER_VERSION};
 use crate::rows::Transaction;
 use crate::timing::LEADERSHIP_KEPT_MILLIS;
 
@@ -35,9 +35,9 @@ pub struct Report {
     /// The newest cluster version that the node supports.
     pub version: u32,
     pub replicas: Vec<ShardStatus>,
-    /// The state of the node's disk. It is `None` from a node before cluster version 3.
+    /// The state of the node's disk. It is `None` if the node's lane has ended.
     pub disk: Option<DiskStatus>,
-    /// It is `None` from a node before 0.5.0.
+    /// It is `None` if the node's lane has ended, or if the node is too old to be linked.
     pub peers: Option<PeerStatus>,
 }
 
@@ -301,14 +301,26 @@ pub fn led<'a>(replicas: impl Iterator<Item = &'a ShardStatus>) -> BTreeMap<Shar
     led
 }
 
-/// Raises the cluster version to the highest that all members support. Every member must respond,
-/// because an unreachable one may be old.
+/// Raises the cluster version to the highest that all members support. A member that does not
+/// respond can return only with [`OLDEST_CLUSTER_VERSION`] or a later one.
+///
+/// A cluster of version 1 waits for every member, because a later version accepts only the key in
+/// a node's row. The missing node may have another key, and must correct its row first.
 fn raise(directory: &Directory, reports: &Reports) -> Option<(u32, Transaction)> {
-    let version = |(node, _)| Some(reports.get(&node)?.as_ref().ok()?.version);
-    let versions: Vec<u32> = directory.members().map(version).collect::<Option<_>>()?;
-    let least = versions.into_iter().min()?;
-    let is_higher = least > directory.cluster.as_ref()?.value.version;
-    Some((least, is_higher.then(|| directory.put_version(least))??))
+    let current = directory.cluster.as_ref()?.value.version;
+    let assumed = match current >= KEYS_SINCE {
+        true => OLDEST_CLUSTER_VERSION,
+        false => current,
+    };
+    let version = |(node, _)| match reports.get(&node) {
+        Some(Ok(report)) => report.version,
+        _ => assumed,
+    };
+    let least = directory.members().map(version).min()?;
+    Some((
+        least,
+        (least > current).then(|| directory.put_version(least))??,
+    ))
 }
 
 #[cfg(test)]

@@ -58,6 +58,8 @@ use crate::net::link::{LinkOptions, LinkStatus, Links};
 use crate::net::listener::{Listener, Port};
 use crate::rpc::client::NodeRpc;
 use crate::rpc::event_log::EventLog;
+pub use crate::rpc::old_peers::refuse_old_peers;
+use crate::rpc::old_peers::{VersionGate, may_have_old_peers};
 use crate::rpc::server;
 use crate::tls::mismatch::ClusterMismatch;
 use crate::tls::signer::Signer;
@@ -144,8 +146,10 @@ where
     registrar
         .announced
         .send_modify(|it| it.restore_observed(&cached));
-    let known = addresses(&rows, &registrar.announced.borrow(), &cached, keys.node);
-    links.set_peers(known);
+    if !may_have_old_peers(&rows) {
+        let announced = registrar.announced.borrow();
+        links.set_peers(addresses(&rows, &announced, &cached, keys.node));
+    }
     let event_log = options.event_log.clone();
     let rpc = NodeRpc::new(registrar.clone(), credentials.clone(), event_log, peers);
     connectivity::serve(&rpc, links.clone());
@@ -397,17 +401,23 @@ async fn follow(
     let mut directory = registrar.directory.clone();
     let mut announced = registrar.announced.subscribe();
     let mut last = cached.clone();
+    let mut gate = VersionGate::new(credentials.clone());
+    let mut linked = None;
     loop {
-        let (now, has_newer) = {
+        let (now, allowed, has_newer) = {
             let directory = directory.borrow_and_update();
             credentials.apply_directory(&directory);
             let announced = announced.borrow_and_update();
             credentials.set_reported_keys(announced.keys());
             let now = addresses(&directory, &announced, &cached, me);
-            (now, announced.has_newer())
+            let allowed = gate.filter(&directory, &now);
+            (now, allowed, announced.has_newer())
         };
+        if linked.as_ref() != Some(&allowed) {
+            links.set_peers(allowed.clone());
+            linked = Some(allowed);
+        }
         if now != last {
-            links.set_peers(now.clone());
             let (lane, peers) = (registrar.lane.clone(), now.clone());
             let kept = spawn_blocking(move || lane.remember(&peers));
             if kept.await.is_err() {
@@ -418,6 +428,7 @@ async fn follow(
         let changed = tokio::select! {
             changed = directory.changed() => changed,
             changed = announced.changed() => changed,
+            () = gate.next_result() => Ok(()),
             () = tokio::time::sleep(NEWER_PERIOD), if has_newer => {
                 registrar.forget_newer();
                 Ok(())

@@ -25,6 +25,7 @@ use std::time::{Duration, Instant};
 
 use bytes::{Buf, BufMut};
 use warren_cluster_core::ids::{NodeId, ReplicaId};
+use warren_cluster_core::members::OLDEST_CLUSTER_VERSION;
 
 use crate::local::error::Error;
 use crate::tls::ClusterId;
@@ -37,6 +38,8 @@ const IDENTITY: &[u8] = b"identity";
 
 const PEERS: &[u8] = b"peers";
 const STARTS: &[u8] = b"starts";
+/// The `OLDEST_CLUSTER_VERSION` of the last release that has opened the log and knows this key.
+const OLDEST: &[u8] = b"oldest";
 
 /// The version of the identity's encoding: version u8, cluster u128, node u64, log u64, shards u32,
 /// lanes u16, replica u64. Versions 1 and 2 predate clustering and were never released.
@@ -129,6 +132,22 @@ pub fn membership(dir: &Path) -> Result<Option<Membership>, Error> {
         replica: identity.replica,
         peers: peers(&store),
     }))
+}
+
+/// The addresses of the other nodes, unless this release has already opened the directory's log.
+pub(crate) fn peers_before_upgrade(dir: &Path) -> Result<Vec<(NodeId, Vec<String>)>, Error> {
+    if !dir.join(STORE).exists() {
+        return Ok(Vec::new());
+    }
+    let _lock = take(dir)?;
+    let store = open_store(dir)?;
+    let oldest = store.get(OLDEST);
+    Ok(
+        match oldest.is_some_and(|it| it == OLDEST_CLUSTER_VERSION.to_le_bytes()) {
+            true => Vec::new(),
+            false => peers(&store),
+        },
+    )
 }
 
 /// Durably records a membership in an empty directory. Repeating the call is harmless.
@@ -316,7 +335,10 @@ fn write_record(dir: &Path, store: &IdentityStore, record: Record) -> Result<(),
     record::write(dir, &record)?;
     let identity = encode(record.identity);
     let starts = record.starts.to_le_bytes();
-    put(dir, store, &[(IDENTITY, &identity), (STARTS, &starts)]);
+    let oldest = OLDEST_CLUSTER_VERSION.to_le_bytes();
+    let mut rows = vec![(IDENTITY, &identity[..]), (STARTS, &starts[..])];
+    rows.extend(record.has_log.then_some((OLDEST, &oldest[..])));
+    put(dir, store, &rows);
     Ok(())
 }
 

@@ -17,7 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::watch;
 use warren_cluster_core::ids::{NodeId, ReplicaId, ShardId, Time};
-use warren_cluster_core::members::{self, Directory, Node, NodeState};
+use warren_cluster_core::members::{self, Directory, Node, NodeState, OLDEST_CLUSTER_VERSION};
 use warren_cluster_core::rows::{Transaction, Version};
 
 use crate::driver::weak_lane::Lane;
@@ -423,10 +423,8 @@ fn versions(directory: &Directory, token: u64) -> [Option<Version>; 4] {
 
 /// Checks that a node which supports cluster versions up to `theirs` may join.
 fn check_version(directory: &Directory, theirs: u32) -> Result<(), Refusal> {
-    let ours = directory
-        .cluster
-        .as_ref()
-        .map_or(0, |row| row.value.version);
+    let version = directory.cluster.as_ref().map(|row| row.value.version);
+    let ours = version.unwrap_or(0).max(OLDEST_CLUSTER_VERSION);
     if theirs < ours {
         return Err(Refusal::TooOld { ours, theirs });
     }
@@ -510,7 +508,7 @@ mod tests {
     }
 
     #[test]
-    fn node_older_than_the_cluster_version_is_refused() {
+    fn node_older_than_the_previous_release_is_refused_by_an_older_cluster() {
         let version = Version(1);
         let value = Cluster {
             id: 7,
@@ -523,9 +521,10 @@ mod tests {
             cluster: Some(Versioned { value, version }),
             ..Directory::default()
         };
-        let too_old = Refusal::TooOld { ours: 3, theirs: 2 };
-        assert_eq!(check_version(&directory, 2), Err(too_old));
-        assert_eq!(check_version(&directory, 3), Ok(()));
-        assert_eq!(check_version(&directory, 4), Ok(()));
+        let (ours, theirs) = (OLDEST_CLUSTER_VERSION, OLDEST_CLUSTER_VERSION - 1);
+        let too_old = Refusal::TooOld { ours, theirs };
+        assert_eq!(check_version(&directory, theirs), Err(too_old));
+        assert_eq!(check_version(&directory, ours), Ok(()));
+        assert_eq!(check_version(&directory, ours + 1), Ok(()));
     }
 }

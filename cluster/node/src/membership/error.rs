@@ -2,8 +2,13 @@
 
 use std::path::PathBuf;
 
+use warren_cluster_core::ids::NodeId;
+
 use crate::join::JoinError;
 use crate::tls;
+
+/// The release of `OLDEST_CLUSTER_VERSION`.
+pub(crate) const OLDEST_RELEASE: &str = "0.5.0";
 
 /// Why a node cannot join or start its cluster services.
 #[derive(Debug, thiserror::Error)]
@@ -20,6 +25,13 @@ pub enum Error {
     NotBlank { dir: PathBuf, cause: String },
     #[error("data directory {}: {cause}", dir.display())]
     Foreign { dir: PathBuf, cause: String },
+    #[error(
+        "node {node} at {address} runs a release before {OLDEST_RELEASE}, from which a rolling \
+         upgrade is not supported. This node has not changed its data. Stop all nodes, and then \
+         start them with this release. To avoid downtime, upgrade all nodes to {OLDEST_RELEASE} \
+         first"
+    )]
+    OldPeer { node: NodeId, address: String },
     #[error("cannot bootstrap the cluster: {0}")]
     NotBootstrapped(String),
     #[error(

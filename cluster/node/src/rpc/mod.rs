@@ -2,6 +2,7 @@
 
 pub(crate) mod client;
 pub mod event_log;
+pub(crate) mod old_peers;
 pub(crate) mod overview;
 pub(crate) mod recovery;
 mod relay;

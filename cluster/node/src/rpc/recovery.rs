@@ -7,7 +7,6 @@ use std::time::Duration;
 use tokio::time::Instant;
 use warren_cluster_core::ids::{Index, ReplicaId, ShardId, Term};
 use warren_cluster_core::inbox::Recovery;
-use warren_cluster_core::members::LEAPS_SINCE;
 
 use crate::proto::node_v1 as proto;
 use crate::rpc::client::NodeRpc;
@@ -49,10 +48,9 @@ pub(crate) fn recover_here(
             spawn(await_row(Arc::clone(rpc), replica));
         }
     }
-    let cluster = directory.cluster.as_ref();
     registrar.lane.recover(Recovery {
         shard: status.shard,
-        may_leap: cluster.is_some_and(|it| it.value.version >= LEAPS_SINCE),
+        may_leap: true,
         may_start_empty: request.may_start_empty,
         writes,
     });

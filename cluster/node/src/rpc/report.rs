@@ -14,9 +14,6 @@ use warren_cluster_core::placement::driver::Report;
 
 use crate::proto::node_v1 as proto;
 
-/// A leader before version 3 reports no lag. Its followers may lack this many entries.
-const OLD_LAG_ENTRIES: u64 = 16;
-
 pub(crate) fn encode_replica(status: &ShardStatus) -> Option<proto::Replica> {
     let (term, leader) = status.leader.unwrap_or((Term(0), NodeId(0)));
     let mut members = Vec::new();
@@ -129,15 +126,7 @@ fn decode_impediments(health: &proto::Health) -> Vec<(ReplicaId, Impediment)> {
 
 fn decode_health(replica: &proto::Replica) -> ShardHealth {
     let Some(health) = &replica.health else {
-        let enough = replica.committed.saturating_sub(OLD_LAG_ENTRIES);
-        let lagging = replica
-            .matched
-            .iter()
-            .filter(|it| it.replica != replica.replica && it.index < enough);
-        return ShardHealth {
-            lagging: lagging.map(|it| ReplicaId(it.replica)).collect(),
-            ..ShardHealth::default()
-        };
+        return ShardHealth::default();
     };
     ShardHealth {
         lagging: health.lagging.iter().copied().map(ReplicaId).collect(),

@@ -1,9 +1,9 @@
 //! Tests local administrator certificates after an upgrade and without the CA key.
 
 use warren_cluster::tls::AdminKeys;
-use warren_cluster_core::members::{AdminKey, Administrator};
-use warren_cluster_core::rows::WaitFor;
+use warren_cluster_core::members::{AdminKey, Administrator, OLDEST_CLUSTER_VERSION};
 
+use super::upgrades::set_version;
 use super::*;
 
 const DAY_MS: u64 = 24 * 3_600_000;
@@ -16,24 +16,6 @@ fn issued(dir: &TempDir, days: u64) -> AdminKeys {
     let now = ids::Time(now.expect("after 1970").as_millis() as u64);
     let issued = authority.expect("is held").issue_admin(now, days * DAY_MS);
     issued.expect("signs")
-}
-
-/// This retries, because a placement round that began while all nodes responded may raise the
-/// version again.
-async fn set_version(node: &Node, version: u32) {
-    retried("the cluster's version", async || {
-        let directory = node.cluster.directory();
-        let is_set = directory.cluster.as_ref().map(|it| it.value.version) == Some(version);
-        if !is_set {
-            node.handle.submit(&mut vec![Input::Transact {
-                shard: ShardId::DEFINITIONS,
-                transaction: directory.put_version(version).expect("is one"),
-                wait: WaitFor::Nothing,
-            }]);
-        }
-        is_set.then_some(()).ok_or(directory)
-    })
-    .await;
 }
 
 /// Starts two nodes and stops the second, so that changes which need all nodes must wait.
@@ -93,7 +75,7 @@ async fn certificates_of_0_1_0_and_their_copies_expire_after_the_upgrade() {
     assert!(!again.expect("is there"));
     assert_eq!(admins(&one), after, "nothing is left to do");
 
-    set_version(&one, 2).await;
+    set_version(&one, OLDEST_CLUSTER_VERSION).await;
     assert!(one.cluster.administrator(copy).is_ok());
     let forged = one.cluster.administrator(AdminKey([8; 32]));
     assert!(matches!(forged, Err(Refused::Never(_))), "{forged:?}");

@@ -12,6 +12,7 @@ mod refusals;
 mod renewal;
 mod restarts;
 mod rotation;
+mod upgrades;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;

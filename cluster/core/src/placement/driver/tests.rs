@@ -216,6 +216,25 @@ fn cluster_version_rises_only_when_every_member_supports_it() {
 }
 
 #[test]
+fn missing_member_limits_the_version_to_the_oldest_one_and_keeps_version_1() {
+    let newest = OLDEST_CLUSTER_VERSION + 1;
+    for (current, expected) in [
+        (1, None),
+        (2, Some(OLDEST_CLUSTER_VERSION)),
+        (OLDEST_CLUSTER_VERSION, None),
+    ] {
+        let mut world = World::new();
+        let transaction = world.directory.put_version(current);
+        world.transact(&transaction.expect("a cluster"));
+        let raised = match world.plan(&[(FIRST, Some(newest)), (SECOND, None)], 0) {
+            Next::Propose(_, Purpose::RaiseVersion(version)) => Some(version),
+            _ => None,
+        };
+        assert_eq!(raised, expected, "from version {current}");
+    }
+}
+
+#[test]
 fn ca_key_stays_in_its_row_while_old_nodes_may_need_it() {
     let mut world = World::new();
     let logged = CertificateAuthority {
