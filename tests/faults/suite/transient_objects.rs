@@ -88,9 +88,23 @@ impl Trio {
 
     /// Stops a node gracefully, and starts it again with another binary.
     pub(crate) fn replace(&mut self, node: usize, program: &Path) -> Result<()> {
-        self.running[node].take().context("it runs")?.stop()?;
-        self.nodes[node].set_program(program);
+        self.stop_for(node, program)?;
         self.start_again(node)
+    }
+
+    /// Stops a node gracefully, if it is running, and sets the binary of its next start.
+    pub(crate) fn stop_for(&mut self, node: usize, program: &Path) -> Result<()> {
+        self.nodes[node].set_program(program);
+        self.running[node].take().map_or(Ok(()), Running::stop)
+    }
+
+    /// Starts these nodes concurrently, because none is ready before a majority is running.
+    pub(crate) fn start_together(&mut self, nodes: &[usize]) -> Result<()> {
+        let starting = nodes.iter().map(|node| self.nodes[*node].spawn());
+        for (node, starting) in nodes.iter().zip(starting.collect::<Result<Vec<_>>>()?) {
+            self.running[*node] = Some(starting.wait(self.nodes[*node].data())?);
+        }
+        Ok(())
     }
 
     pub(crate) fn stop(self) -> Result<()> {

@@ -119,7 +119,7 @@ const CORES: [&str; 5] = [
 /// The conformance tests that only `ci-long` runs.
 const OTHER_CLIENTS: [&str; 4] = ["amqplib::", "amqp091-go::", "java::", "frameworks::"];
 /// Selects the fault tests that need the binary of a released version.
-const UPGRADES: &str = "rolling_upgrade";
+const UPGRADES: &str = "_upgrade_from_";
 /// Selects the fault tests that run RabbitMQ's stream clients.
 const STREAM_CLIENTS: &str = "protocol_client_stream_";
 /// A test program that is not a member of the workspace.
@@ -201,7 +201,7 @@ pub(super) fn gate(workspace: &Workspace) -> Vec<Part> {
     let conformance = broker.suite("conformance").env("WARREN_CLUSTER", "3");
     let conformance = conformance.args(OTHER_CLIENTS.iter().flat_map(|it| ["--skip", it]));
     let faults = broker.suite("faults").args(["[gate]", "--skip", UPGRADES]);
-    let upgrades = broker.upgrades("[gate] ", &RELEASES[RELEASES.len() - 1..]);
+    let upgrades = broker.upgrades("[gate] rolling", &RELEASES[RELEASES.len() - 1..]);
     let browser = broker.part("console", own(&["console", "test"]));
     let mut parts = vec![
         Part::first("style", [fmt(), tidy()]),
@@ -377,8 +377,8 @@ impl Broker<'_> {
         Part::foreground(name, [step]).needs(Step::new("build the broker", build))
     }
 
-    fn upgrades(&self, kind: &str, releases: &[Release]) -> Part {
-        let mut call = self.suite("faults").arg(format!("{kind}{UPGRADES}"));
+    fn upgrades(&self, prefix: &str, releases: &[Release]) -> Part {
+        let mut call = self.suite("faults").arg(format!("{prefix}{UPGRADES}"));
         for release in releases {
             let binary = released::binary(self.workspace, release);
             call = call.env(&release.variable(), binary.to_string_lossy());

@@ -14,7 +14,7 @@ pub(crate) mod stream;
 mod stream_checks;
 mod stream_clients;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result};
 use serde_json::Value;
 
 pub(crate) use self::external::prepare;
@@ -86,23 +86,4 @@ fn start_trio(context: &Context) -> Result<Trio> {
     let trio = Trio::start_with(context, "protocols", configure)?;
     eventually(|| done(trio.node(0), &["cluster", "resize", "3"]))?;
     Ok(trio)
-}
-
-/// Checks that an upgraded node accepts these protocols only after all nodes are upgraded.
-pub(crate) fn check_during_upgrade(node: &Node, are_all_upgraded: bool) -> Result<()> {
-    let login = mqtt::Login::persistent("upgrade");
-    let mqtt = mqtt::Client::connect(&address(node, "mqtt")?, &login).map(drop);
-    let stomp = stomp::Client::connect(&address(node, "stomp")?).map(drop);
-    let amqp10 = amqp10::Client::sender(&node.address("amqp"), "/exchanges/amq.direct").map(drop);
-    for (name, result) in [("AMQP 1.0", amqp10), ("MQTT", mqtt), ("STOMP", stomp)] {
-        match result {
-            result if are_all_upgraded => result.context(name)?,
-            Ok(()) => bail!("{name} was accepted before all nodes were upgraded"),
-            Err(error) => {
-                let text = format!("{name}: {error:#}");
-                ensure!(text.contains("until all nodes are upgraded"), "{text}");
-            }
-        }
-    }
-    Ok(())
 }

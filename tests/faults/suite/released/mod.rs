@@ -1,6 +1,8 @@
 //! Compatibility with released versions: their data directories open with nothing missing, and
-//! their clusters survive a rolling upgrade under load. Each release has its own module.
+//! their clusters can be upgraded. Only the latest release allows a rolling upgrade, which runs
+//! under load. Each release has its own module.
 
+mod full_stop;
 mod v0_1;
 mod v0_2;
 mod v0_3;
@@ -52,9 +54,7 @@ fn binary_of(release: &str) -> Result<PathBuf> {
     Err(Ignored(missing).into())
 }
 
-/// Upgrades one node once its health check allows it, under checked load on the other nodes.
-/// Returns the number of publishes that were nacked.
-fn upgrade(context: &Context, runtime: &Runtime, trio: &mut Trio, node: usize) -> Result<u64> {
+fn await_safe_stop(trio: &Trio, node: usize) -> Result<()> {
     // On a busy machine, the load can keep a follower of the unoptimised release behind for good.
     let http = trio.node(node).address("http");
     let mut response = (0, String::new());
@@ -62,7 +62,13 @@ fn upgrade(context: &Context, runtime: &Runtime, trio: &mut Trio, node: usize) -
         response = http::send(&http, "GET", CRITICAL)?;
         Ok(response.0 == 200)
     })
-    .with_context(|| format!("node {node} has answered {response:?}"))?;
+    .with_context(|| format!("node {node} has answered {response:?}"))
+}
+
+/// Upgrades one node once its health check allows it, under checked load on the other nodes.
+/// Returns the number of publishes that were nacked.
+fn upgrade(context: &Context, runtime: &Runtime, trio: &mut Trio, node: usize) -> Result<u64> {
+    await_safe_stop(trio, node)?;
     let others = [1, 2].map(|next| trio.node((node + next) % 3).uri());
     let name = format!("upgrade-{node}");
     let mut load = runtime.block_on(Load::start(&name, QUEUES, &others, &others))?;

@@ -9,18 +9,16 @@ use anyhow::{Context as _, Result, ensure};
 use lapin::types::{AMQPValue, FieldTable};
 use tokio::runtime::Runtime;
 
-use super::{QUEUES, WAIT_LIMIT, binary_of, node_with_data_of, upgrade};
+use super::{QUEUES, WAIT_LIMIT, binary_of, full_stop, node_with_data_of};
 use crate::admin::done;
 use crate::broker::Node;
 use crate::client::{Client, Kind};
 use crate::cluster::{FAILOVER_LIMIT, Load};
 use crate::secrets::{authority_key, files_with, keeps_apart};
-use crate::transient_objects::{Trio, eventually, must_fail};
+use crate::transient_objects::{Trio, eventually};
 use crate::{Context, file_permissions, system};
 
 const RELEASE: &str = "ace249d";
-/// The number of messages that stay in a queue throughout the upgrade.
-const KEPT: u64 = 500;
 
 /// The fixture has three queues bound to a fanout exchange with 2,000 messages each, and one
 /// message of 5 MB. Two thirds of the first 500 messages in the queue `quorum` are acknowledged.
@@ -75,20 +73,17 @@ async fn find_all(node: &Node) -> Result<()> {
     client.close().await
 }
 
-pub(crate) fn rolling_upgrade_from_ace249d(context: &Context, runtime: &Runtime) -> Result<()> {
+/// The cluster keeps version 1 until the missing node has stored the CA key.
+pub(crate) fn full_stop_upgrade_from_ace249d_with_a_missing_node(
+    context: &Context,
+    runtime: &Runtime,
+) -> Result<()> {
     let released = binary_of(RELEASE)?;
     let mut trio = Trio::start_with(context, "upgraded", |node| {
         node.set_program(&released);
         node.run_under(&file_permissions::OPEN);
     })?;
-    runtime.block_on(keep(&trio))?;
-    for node in 0..3 {
-        // Nacks are allowed, because this release nacks some publishes during its shutdown.
-        upgrade(context, runtime, &mut trio, node)?;
-        if node < 2 {
-            runtime.block_on(must_refuse(&trio, node))?;
-        }
-    }
+    full_stop::upgrade_with_a_missing_node(context, runtime, &mut trio, (&released, 1))?;
     runtime.block_on(must_dead_letter(trio.node(0)))?;
     let key = authority_key(trio.node(0))?;
     for node in 0..3 {
@@ -102,10 +97,7 @@ pub(crate) fn rolling_upgrade_from_ace249d(context: &Context, runtime: &Runtime)
     );
     let _running = fourth.start()?;
     must_erase(&fourth, &key)?;
-    runtime.block_on(async {
-        must_have_kept(&trio).await?;
-        must_rotate(&trio).await
-    })?;
+    runtime.block_on(must_rotate(&trio))?;
     trio.stop()
 }
 
@@ -143,32 +135,6 @@ async fn must_rotate(trio: &Trio) -> Result<()> {
     system::until("the revocation", WAIT_LIMIT, || Ok(!(0..3).any(is_let_in)))
 }
 
-async fn keep(trio: &Trio) -> Result<()> {
-    let client = trio.client(0).await?;
-    client.declare("kept", Kind::Durable).await?;
-    for number in 0..KEPT {
-        client.publish("kept", &number.to_be_bytes()).await?;
-    }
-    client.close().await
-}
-
-/// The old version's messages must still exist, and a new policy must apply to their queue.
-async fn must_have_kept(trio: &Trio) -> Result<()> {
-    let client = trio.client(1).await?;
-    let is_next = |number: u64, body: &[u8]| {
-        ensure!(body == number.to_be_bytes(), "{number} is {body:?}");
-        Ok(())
-    };
-    client.drain("kept", KEPT, is_next).await?;
-    let limit = r#"{"max-length":3}"#;
-    done(trio.node(2), &["policy", "set", "few", "^kept$", limit])?;
-    for _ in 0..5 {
-        client.publish("kept", b"new").await?;
-    }
-    eventually("the policy holds", || client.must_hold("kept", 3)).await?;
-    client.close().await
-}
-
 /// The arguments of a queue that dead-letters its messages after 100 ms.
 fn mortal() -> FieldTable {
     let text = |text: &str| AMQPValue::LongString(text.into());
@@ -181,26 +147,13 @@ fn mortal() -> FieldTable {
     FieldTable::from(BTreeMap::from(arguments))
 }
 
-/// A feature must be refused while some nodes still run the old version.
-async fn must_refuse(trio: &Trio, node: usize) -> Result<()> {
-    let client = trio.client(node).await?;
-    let declared = client.declare_with("mortal", Kind::Durable, mortal()).await;
-    must_fail("a time to live", declared, "until all nodes of the cluster")
-}
-
-/// Messages must expire and be dead-lettered once the cluster version has risen automatically.
+/// Messages must expire and be dead-lettered, which version 0.1.0 cannot do.
 async fn must_dead_letter(node: &Node) -> Result<()> {
-    eventually("the cluster's version rises", || async {
-        // A refusal closes the connection.
-        let client = Client::connect(&node.uri()).await?;
-        client.declare("letters", Kind::Durable).await?;
-        client
-            .declare_with("mortal", Kind::Durable, mortal())
-            .await?;
-        client.close().await
-    })
-    .await?;
     let client = Client::connect(&node.uri()).await?;
+    client.declare("letters", Kind::Durable).await?;
+    client
+        .declare_with("mortal", Kind::Durable, mortal())
+        .await?;
     client.publish("mortal", b"late").await?;
     eventually("a dead letter", || client.must_hold("letters", 1)).await?;
     client.must_hold("mortal", 0).await?;

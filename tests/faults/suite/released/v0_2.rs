@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use warren_cluster_core::members::CLUSTER_VERSION;
 
-use super::{WAIT_LIMIT, binary_of, node_with_data_of, upgrade};
+use super::{WAIT_LIMIT, binary_of, full_stop, node_with_data_of, upgrade};
 use crate::broker::{Node, Running};
 use crate::client::{Client, Kind, answer};
 use crate::http::{self, Api};
@@ -18,7 +18,6 @@ use crate::transient_objects::{Trio, eventually};
 use crate::{Context, system};
 
 const RELEASE: &str = "a58e50cd";
-const RELEASED_VERSION: u64 = 2;
 /// The `max-length` of the queue `short`, which dead-letters its overflow to the queue `dead`.
 const MAX_LENGTH: u64 = 10;
 
@@ -117,10 +116,35 @@ async fn publish_duplicate(client: &Client) -> Result<()> {
     Ok(())
 }
 
-pub(crate) fn rolling_upgrade_from_a58e50cd(context: &Context, runtime: &Runtime) -> Result<()> {
+pub(crate) fn full_stop_upgrade_from_a58e50cd(context: &Context, runtime: &Runtime) -> Result<()> {
     let released = binary_of(RELEASE)?;
-    let trio = Trio::start_with(context, "upgraded", |node| node.set_program(&released))?;
-    upgrade_with_dead_letters(context, runtime, trio, RELEASED_VERSION, |_, _| Ok(()))
+    let mut trio = Trio::start_with(context, "upgraded", |node| node.set_program(&released))?;
+    declare_short_queue(trio.node(0))?;
+    let mut published = 0;
+    runtime.block_on(publish_at_each_node(&trio, &mut published))?;
+    full_stop::upgrade(context, runtime, &mut trio)?;
+    runtime.block_on(overflow_again(&trio, published))?;
+    trio.stop()
+}
+
+fn declare_short_queue(node: &Node) -> Result<()> {
+    let short = json!({ "durable": true, "arguments": {
+        "x-queue-type": "quorum",
+        "x-max-length": MAX_LENGTH,
+        "x-dead-letter-exchange": "",
+        "x-dead-letter-routing-key": "dead",
+    }});
+    api(node).must(201, "PUT /api/queues/%2F/dead", r#"{"durable":true}"#)?;
+    api(node).must(201, "PUT /api/queues/%2F/short", &short.to_string())?;
+    Ok(())
+}
+
+/// Publishes further messages, and checks all dead letters.
+async fn overflow_again(trio: &Trio, mut published: u64) -> Result<()> {
+    publish_at_each_node(trio, &mut published).await?;
+    let client = trio.client(1).await?;
+    check_overflow(&client, published).await?;
+    client.close().await
 }
 
 /// Messages are dead-lettered with every mix of versions, and the cluster version does not rise
@@ -132,15 +156,7 @@ pub(super) fn upgrade_with_dead_letters(
     released_version: u64,
     check: impl Fn(&Trio, usize) -> Result<()>,
 ) -> Result<()> {
-    let short = json!({ "durable": true, "arguments": {
-        "x-queue-type": "quorum",
-        "x-max-length": MAX_LENGTH,
-        "x-dead-letter-exchange": "",
-        "x-dead-letter-routing-key": "dead",
-    }});
-    let api = api(trio.node(0));
-    api.must(201, "PUT /api/queues/%2F/dead", r#"{"durable":true}"#)?;
-    api.must(201, "PUT /api/queues/%2F/short", &short.to_string())?;
+    declare_short_queue(trio.node(0))?;
     let mut published = 0;
     for node in 0..3 {
         runtime.block_on(publish_at_each_node(&trio, &mut published))?;
@@ -155,12 +171,7 @@ pub(super) fn upgrade_with_dead_letters(
     }
     (0..3).try_for_each(|node| await_new_version(trio.node(node), "short"))?;
     check(&trio, 3)?;
-    runtime.block_on(async {
-        publish_at_each_node(&trio, &mut published).await?;
-        let client = trio.client(1).await?;
-        check_overflow(&client, published).await?;
-        client.close().await
-    })?;
+    runtime.block_on(overflow_again(&trio, published))?;
     trio.stop()
 }
 
@@ -238,7 +249,7 @@ fn await_new_version(node: &Node, quorum_queue: &str) -> Result<()> {
     })
 }
 
-pub(crate) fn rolling_upgrade_copes_with_unreadable_rows_and_costly_patterns(
+pub(crate) fn single_node_upgrade_from_a58e50cd_copes_with_unreadable_rows_and_costly_patterns(
     context: &Context,
     _: &Runtime,
 ) -> Result<()> {

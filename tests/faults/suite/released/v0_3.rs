@@ -7,19 +7,18 @@ use futures_lite::StreamExt as _;
 use lapin::options::BasicAckOptions;
 use serde_json::json;
 use tokio::runtime::Runtime;
+use warren_cluster_core::members::OLDEST_CLUSTER_VERSION;
 
-use super::v0_2::{check_data, check_queue_limit, take_all, upgrade_with_dead_letters};
-use super::{WAIT_LIMIT, binary_of, node_with_data_of};
+use super::v0_2::{check_data, check_queue_limit, take_all};
+use super::{binary_of, full_stop, node_with_data_of};
 use crate::admin::{done, ends_with};
 use crate::broker::{Node, Running};
 use crate::client::{Client, answer};
 use crate::links::Site;
-use crate::protocols::check_during_upgrade;
 use crate::transient_objects::Trio;
-use crate::{Context, http, streams, system};
+use crate::{Context, streams};
 
 const RELEASE: &str = "45fa73ee";
-const RELEASED_VERSION: u64 = 3;
 const BACKUP: &str = "warren-warren@vm-20261229T181434.592Z";
 /// The number of messages that each mix of versions appends to the stream.
 const BATCH: u64 = 10;
@@ -74,33 +73,18 @@ async fn read_log(node: &Node, name: &str, numbers: Range<u64>) -> Result<()> {
     client.close().await
 }
 
-/// Streams and shovels work with every mix of versions. The newer protocols wait for the last node.
-pub(crate) fn rolling_upgrade_from_45fa73ee(context: &Context, runtime: &Runtime) -> Result<()> {
+pub(crate) fn full_stop_upgrade_from_45fa73ee_with_a_missing_node(
+    context: &Context,
+    runtime: &Runtime,
+) -> Result<()> {
     let released = binary_of(RELEASE)?;
-    let trio = Trio::start_with(context, "upgraded", |node| {
-        node.set_program(&released);
-        node.enable_protocols();
-    })?;
+    let mut trio = Trio::start_with(context, "upgraded", |node| node.set_program(&released))?;
     define_shovel(runtime, trio.node(0))?;
-    upgrade_with_dead_letters(
-        context,
-        runtime,
-        trio,
-        RELEASED_VERSION,
-        |trio, upgraded| {
-            if upgraded > 0 {
-                check_during_upgrade(trio.node(0), upgraded == 3)?;
-            }
-            if upgraded == 1 {
-                // A node of the release would ignore the flag, and restore all definitions.
-                let restore = ["backup", "restore", BACKUP, "--links-only"];
-                let refused = ends_with(trio.node(0), &restore, 1)?;
-                ensure!(refused.contains("needs version 0.4"), "{refused}");
-                check_chart(runtime, trio.node(0), trio.node(2))?;
-            }
-            check_stream_and_shovel(runtime, trio, upgraded)
-        },
-    )
+    check_stream_and_shovel(runtime, &trio, 0)?;
+    let missing = (released.as_path(), OLDEST_CLUSTER_VERSION);
+    full_stop::upgrade_with_a_missing_node(context, runtime, &mut trio, missing)?;
+    check_stream_and_shovel(runtime, &trio, 1)?;
+    trio.stop()
 }
 
 /// Each node serves the whole stream, a named consumer continues at its stored offset, and the
@@ -132,25 +116,6 @@ pub(super) fn check_stream_and_shovel(
             }
         }
     })
-}
-
-/// A publish on an upgraded node must appear as a step in the samples of a released node.
-fn check_chart(runtime: &Runtime, upgraded: &Node, released: &Node) -> Result<()> {
-    runtime.block_on(async {
-        let client = Client::connect(&upgraded.uri()).await?;
-        let (options, properties) = Default::default();
-        let (channel, exchange) = (&client.channel, "amq.match".into());
-        let publish = channel.basic_publish(exchange, "".into(), options, b"", properties);
-        answer("a confirm", answer("a publish", publish).await?).await?;
-        client.close().await
-    })?;
-    system::until("the publish to appear in the chart", WAIT_LIMIT, || {
-        let path = "/api/exchanges/%2F/amq.match?msg_rates_age=300&msg_rates_incr=5";
-        let exchange = http::api(released, path)?;
-        let samples = &exchange["message_stats"]["publish_in_details"]["samples"];
-        Ok(samples[0]["sample"] == 1 && samples[60]["sample"] == 0)
-    })?;
-    Ok(())
 }
 
 pub(super) fn define_shovel(runtime: &Runtime, node: &Node) -> Result<()> {

@@ -7,7 +7,7 @@ use warren_protocol::mqtt::{Ack, Kind, Packet, Publish, QoS, Will};
 
 use super::v0_2::{check_queue_limit, upgrade_with_dead_letters};
 use super::v0_3::{check_data_and_backup, check_stream_and_shovel, define_shovel};
-use super::{binary_of, node_with_data_of};
+use super::{binary_of, full_stop, node_with_data_of};
 use crate::Context;
 use crate::admin::done;
 use crate::broker::{Node, Running};
@@ -21,7 +21,6 @@ use crate::system::eventually;
 use crate::transient_objects::Trio;
 
 const RELEASE: &str = "f0d1319d";
-const RELEASED_VERSION: u64 = 4;
 const BACKUP: &str = "warren-warren@vm-20261231T222655.280Z";
 /// The number of AMQP 1.0 messages that each node takes with each mix of versions.
 const BATCH: u32 = 3;
@@ -182,13 +181,36 @@ fn check_retained_messages(client: &mut Client) -> Result<()> {
     Ok(())
 }
 
-pub(crate) fn rolling_upgrade_from_f0d1319d(context: &Context, runtime: &Runtime) -> Result<()> {
+/// An MQTT session, a retained message and AMQP 1.0 messages survive the upgrade.
+pub(crate) fn full_stop_upgrade_from_f0d1319d(context: &Context, runtime: &Runtime) -> Result<()> {
     let released = binary_of(RELEASE)?;
-    let trio = Trio::start_with(context, "upgraded", |node| {
+    let mut trio = Trio::start_with(context, "upgraded", |node| {
         node.set_program(&released);
         node.enable_protocols_in_any_binary();
     })?;
-    upgrade_with_sessions(context, runtime, trio, RELEASED_VERSION, |_, _| Ok(()))
+    begin_session(runtime, trio.node(0), "first")?;
+    full_stop::upgrade(context, runtime, &mut trio)?;
+    consume_messages(trio.node(1), "first", 0)?;
+    trio.stop()
+}
+
+pub(crate) fn rolling_upgrade_from_f0d1319d_is_refused(
+    context: &Context,
+    runtime: &Runtime,
+) -> Result<()> {
+    let released = binary_of(RELEASE)?;
+    let mut trio = Trio::start_with(context, "refused", |node| node.set_program(&released))?;
+    full_stop::must_refuse_rolling_upgrade(context, runtime, &mut trio, &released)?;
+    trio.stop()
+}
+
+/// Uses `name` for a queue, an MQTT session and the topic of that session, and publishes to them.
+fn begin_session(runtime: &Runtime, node: &Node, name: &str) -> Result<()> {
+    Site::of(runtime, node, "%2F")?.declare(name)?;
+    let mut client = connect(node, &Login::persistent(name))?;
+    client.subscribe(name, QoS::ExactlyOnce)?;
+    client.disconnect()?;
+    publish_messages(node, name, 0)
 }
 
 /// With every mix of versions, each node takes MQTT and AMQP 1.0 messages. Another node delivers
@@ -202,14 +224,9 @@ pub(super) fn upgrade_with_sessions(
     check_more: impl Fn(&Trio, usize) -> Result<()>,
 ) -> Result<()> {
     define_shovel(runtime, trio.node(0))?;
-    // Each name is used for a queue, an MQTT session and the topic of that session.
     let names = ["first", "second", "third"];
     for name in names {
-        Site::of(runtime, trio.node(0), "%2F")?.declare(name)?;
-        let mut client = connect(trio.node(0), &Login::persistent(name))?;
-        client.subscribe(name, QoS::ExactlyOnce)?;
-        client.disconnect()?;
-        publish_messages(trio.node(0), name, 0)?;
+        begin_session(runtime, trio.node(0), name)?;
     }
     let check = |trio: &Trio, upgraded: usize| {
         for (index, name) in names.into_iter().enumerate() {
