@@ -323,7 +323,6 @@ impl Queues for Service {
         let imported = imported.map_err(|error| {
             let text = error.to_string();
             match error {
-                ImportError::OldCluster => Status::failed_precondition(text),
                 ImportError::InvalidName => Status::invalid_argument(text),
                 ImportError::Unavailable => Status::unavailable(text),
                 ImportError::Deleted => Status::not_found(text),

@@ -34,7 +34,7 @@ impl Users for Service {
             password_hash,
         } = request.into_inner();
         let secret = if !password_hash.is_empty() {
-            let hashed = Secret::hashed(&self.broker.topology(), None, &password_hash);
+            let hashed = Secret::hashed(None, &password_hash);
             hashed.map_err(|why| Status::invalid_argument(why.to_string()))?
         } else if without_password {
             Secret::none()

@@ -1972,8 +1972,7 @@ pub struct ChangePasswordRequest {
     pub name: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub password: ::prost::alloc::string::String,
-    /// Close the connections that logged in with the old password. The call is refused until all nodes
-    /// support this option.
+    /// Close the connections that logged in with the old password.
     #[prost(bool, tag = "3")]
     pub disconnect: bool,
     /// Remove the password, so that the user can log in only with a certificate.
@@ -12258,8 +12257,8 @@ pub mod mqtt_client {
     /// Manages the clients and the retained messages of MQTT. All times are milliseconds since 1970.
     ///
     /// A search that takes too long returns a short or empty page. Repeat the call with `after` set to
-    /// `next` until `next` is absent. A call fails with FAILED_PRECONDITION until all nodes run 0.5.0 or
-    /// later, and with UNAVAILABLE if a shard that holds MQTT state has no leader.
+    /// `next` until `next` is absent. A call fails with UNAVAILABLE if a shard that holds MQTT state has
+    /// no leader.
     #[derive(Debug, Clone)]
     pub struct MqttClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -12668,8 +12667,8 @@ pub mod mqtt_server {
     /// Manages the clients and the retained messages of MQTT. All times are milliseconds since 1970.
     ///
     /// A search that takes too long returns a short or empty page. Repeat the call with `after` set to
-    /// `next` until `next` is absent. A call fails with FAILED_PRECONDITION until all nodes run 0.5.0 or
-    /// later, and with UNAVAILABLE if a shard that holds MQTT state has no leader.
+    /// `next` until `next` is absent. A call fails with UNAVAILABLE if a shard that holds MQTT state has
+    /// no leader.
     #[derive(Debug)]
     pub struct MqttServer<T> {
         inner: Arc<T>,

@@ -66,7 +66,7 @@ impl Config {
         let mut notes = Notes::default();
         for (vhost, contents) in &definitions.contents {
             for ((component, name), row) in &contents.link_parameters {
-                let uris = component.check(row, u32::MAX).unwrap_or_default();
+                let uris = component.check(row).unwrap_or_default();
                 let mut addresses = uris.iter().filter_map(|it| it.address.as_ref());
                 let cause = addresses.find_map(|it| match self.amqp_client.allows(&it.host) {
                     true => self.link_tls(it.tls.as_ref()?).err(),

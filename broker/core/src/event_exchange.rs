@@ -18,10 +18,10 @@ use warren_protocol::{FieldTable, FieldValue, Properties};
 pub use self::policies::{ChangedPolicies, PolicyEvents, WaitingPolicies};
 use crate::definitions::links::{Component, without_passwords};
 use crate::definitions::{
-    AUTHORS_SINCE, Author, BindingKey, DestinationKind, ExchangeKey, ExchangeRow, OwnQueue,
-    ParameterKey, ParameterRow, PermissionKey, PermissionRow, PolicyKey, PolicyKind, PolicyRow,
-    Predeclared, QueueKey, QueueRow, RowError, TopicPermissionKey, TopicPermissionRow, UserKey,
-    UserRow, VhostKey, VhostRow, kind,
+    Author, BindingKey, DestinationKind, ExchangeKey, ExchangeRow, OwnQueue, ParameterKey,
+    ParameterRow, PermissionKey, PermissionRow, PolicyKey, PolicyKind, PolicyRow, Predeclared,
+    QueueKey, QueueRow, RowError, TopicPermissionKey, TopicPermissionRow, UserKey, UserRow,
+    VhostKey, VhostRow, kind,
 };
 use crate::dispatch::work::{Item, Work};
 use crate::message::MessageParts;
@@ -44,7 +44,7 @@ pub fn has_bindings(topology: &Topology) -> bool {
 
 /// Names the user in the events of this transaction, if events are published.
 pub fn sign(topology: &Topology, transaction: &mut Transaction, user: &str) {
-    if topology.cluster_version() >= AUTHORS_SINCE && has_bindings(topology) {
+    if has_bindings(topology) {
         Author::sign(transaction, user);
     }
 }

@@ -9,7 +9,7 @@
 use std::collections::VecDeque;
 
 use warren_broker_model::definitions::links::Component;
-use warren_broker_model::definitions::{LINK_STATE_SINCE, LinkKey, LinkState, VhostKey};
+use warren_broker_model::definitions::{LinkKey, LinkState, VhostKey};
 use warren_broker_model::topology::Topology;
 use warren_cluster_core::broken;
 use warren_cluster_core::ids::{Instant, Time};
@@ -45,8 +45,6 @@ pub struct StateWrite {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Stored {
     At(Version),
-    /// The cluster's version does not allow the row yet, so the state is only in memory.
-    Volatile,
     /// Another node, a restore or the deletion of the link has changed the row.
     Conflict,
     /// The definitions cannot be changed at the moment.
@@ -180,11 +178,6 @@ impl Journal {
         self.is_migration
     }
 
-    /// Whether the state will survive this run of the link.
-    pub(crate) fn is_durable(topology: &Topology) -> bool {
-        topology.cluster_version() >= LINK_STATE_SINCE
-    }
-
     /// Whether the next run of the link would use the same queue and the same start time.
     pub(crate) fn has_saved_identity(&self) -> bool {
         let saved = self.saved.as_ref();
@@ -247,9 +240,6 @@ impl Journal {
         if self.mode != Mode::Storing || self.writing.is_some() {
             return;
         }
-        if self.version.is_none() && Self::is_durable(cx.topology) {
-            self.saved = None;
-        }
         let Some(millis) = self.delay_millis(is_final) else {
             return;
         };
@@ -296,7 +286,6 @@ impl Journal {
         let written = self.writing.take();
         match stored {
             Stored::At(version) => (self.saved, self.version) = (written, Some(version)),
-            Stored::Volatile => self.saved = written,
             Stored::Unavailable => return true,
             // The count of a deleted link no longer matters, so it need not cause duplicates.
             Stored::Conflict if topology.link_state(&self.key).is_none() => {

@@ -1,8 +1,7 @@
 //! The offset `shovel:NAME`, under which version 0.3.0 stores a shovel's position in a destination
 //! stream of its own cluster.
 //!
-//! A shovel keeps it up to date while nodes of that version can take the shovel over. After the
-//! upgrade, the shovel adopts the offset into its state and deletes it.
+//! After the upgrade, the shovel adopts the offset into its state and deletes it.
 
 use bytes::Bytes;
 use warren_broker_core::definitions::QueueKind;
@@ -51,14 +50,12 @@ impl OldOffset {
         }
     }
 
-    /// `None` deletes the offset. Returns false if the stream has not stored the change.
-    pub(crate) async fn write(&self, broker: &Broker, offset: Option<u64>) -> bool {
-        let name = self.name.clone();
-        let storing =
-            broker.request_from_stream(&self.stream, StreamRequest::Store { name, offset });
-        matches!(
-            storing.await,
-            Some(StreamAnswer::Stored | StreamAnswer::Gone)
-        )
+    /// A failure is harmless, because the shovel's state takes precedence.
+    pub(crate) async fn delete(&self, broker: &Broker) {
+        let request = StreamRequest::Store {
+            name: self.name.clone(),
+            offset: None,
+        };
+        broker.request_from_stream(&self.stream, request).await;
     }
 }

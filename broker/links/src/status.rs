@@ -86,10 +86,10 @@ impl Status {
     }
 
     /// Takes over the link's status after a step.
-    pub(crate) fn update(&self, link: &link::Link, is_state_durable: bool) {
+    pub(crate) fn update(&self, link: &link::Link) {
         let (counts, (state, error)) = (link.counts(), link.state());
         let current = &mut *lock(&self.current);
-        current.prefers_to_stay = link.prefers_to_stay(is_state_durable);
+        current.prefers_to_stay = link.prefers_to_stay();
         let before = std::mem::replace(&mut current.counts, counts);
         if counts.forwarded > before.forwarded {
             self.forwarded

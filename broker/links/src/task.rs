@@ -11,7 +11,6 @@ use futures_util::future::BoxFuture;
 use tokio::sync::oneshot;
 use tokio::time::{Sleep, sleep, timeout};
 use warren_broker_core::definitions::links::{Component, ShovelDestination, Uri};
-use warren_broker_core::definitions::{LINK_STATE_SINCE, StreamPosition};
 use warren_broker_core::endpoint::internal::Confirm;
 use warren_broker_core::ids::QueueId;
 use warren_broker_core::operations::{Refusal, links};
@@ -142,13 +141,12 @@ impl Task {
         self.launch.account.charge(self.link.charged_bytes());
         let unparsed = self.link.wire(End::Source).map_or(0, |it| it.input.len());
         self.launch.account.set_unparsed(unparsed);
-        let is_durable = topology.cluster_version() >= LINK_STATE_SINCE;
         drop(topology);
         effects.drain(..).for_each(|effect| self.execute(effect));
         if let Err(error) = self.move_messages() {
             self.lose_mover(&error);
         }
-        self.launch.status.update(&self.link, is_durable);
+        self.launch.status.update(&self.link);
     }
 
     fn execute(&mut self, effect: Effect) {
@@ -187,24 +185,14 @@ impl Task {
 
     fn store(&mut self, store: StateWrite) -> BoxFuture<'static, Stored> {
         let (broker, writer) = (Arc::clone(&self.launch.broker), self.launch.writer.clone());
-        let is_durable = broker.topology().cluster_version() >= LINK_STATE_SINCE;
         let old = self.may_have_old_offset.then_some(&self.launch.spec);
         let old = old.and_then(|spec| OldOffset::of(&broker, spec));
         // The first store creates the row, and every later one finds it.
         self.may_have_old_offset &= broker.topology().link_state(&store.key).is_none();
         Box::pin(async move {
-            if !is_durable {
-                let offset = store.state.and_then(|it| it.position);
-                return match old {
-                    Some(old) if !old.write(&broker, offset.map(StreamPosition::next)).await => {
-                        Stored::Unavailable
-                    }
-                    _ => Stored::Volatile,
-                };
-            }
             let stored = writer.store(store).await;
             if let (Stored::At(_), Some(old)) = (stored, old) {
-                spawn(async move { old.write(&broker, None).await });
+                spawn(async move { old.delete(&broker).await });
             }
             stored
         })

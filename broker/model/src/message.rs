@@ -24,8 +24,6 @@ use warren_protocol::{Properties, Property};
 /// The size of the fixed fields before the exchange's name.
 pub const HEAD_BYTES: usize = 8;
 
-/// The cluster version from which a message can have a native part.
-pub const NATIVE_SINCE: u32 = 4;
 const NATIVE_FORMAT: u8 = 1;
 
 /// The parts of a message, borrowed from their buffers.

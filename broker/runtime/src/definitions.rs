@@ -125,8 +125,8 @@ pub fn check_default_pass(broker: &Broker) {
 fn first_transaction(config: &Config) -> anyhow::Result<Transaction> {
     let (user, password) = first_user(config)?;
     let vhost = config.defaults.vhost.as_str();
-    // The topology knows no cluster version yet, but this node is the only one. `guest` has a
-    // public password and keeps RabbitMQ's hash, so that it still works in an export to RabbitMQ.
+    // `guest` has a public password and keeps RabbitMQ's hash, so that it still works in an export
+    // to RabbitMQ.
     let algorithm = match config.default_user {
         Some(_) => config.password_hashing,
         None => HashingAlgorithm::default(),

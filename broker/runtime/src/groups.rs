@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use warren_broker_core::definitions::grouping::GROUPS_SINCE;
 use warren_broker_core::exception::Exception;
 use warren_broker_core::ids::Holder;
 use warren_broker_core::shard::effect::Reply;
@@ -89,10 +88,6 @@ impl Browser {
     }
 
     async fn group_report(&self, limit: u32) -> Result<GroupReport, Exception> {
-        // No queue has groups before this version, and an older leader cannot decode the query.
-        if self.broker.topology().cluster_version() < GROUPS_SINCE {
-            return Ok(GroupReport::default());
-        }
         let queue = &self.queue;
         let input = |requester, token| {
             Input::Groups(GroupQuery {

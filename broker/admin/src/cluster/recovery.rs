@@ -13,7 +13,7 @@ use warren_cluster::administration::Refused;
 use warren_cluster::cluster::Cluster;
 use warren_cluster_core::ids::{NodeId, ReplicaId, ShardId};
 use warren_cluster_core::lane::ShardStatus;
-use warren_cluster_core::members::recovery::{self, Diagnosis, EMPTY_START_SINCE};
+use warren_cluster_core::members::recovery::{self, Diagnosis};
 
 /// The pause between two steps of a recovery.
 const STEP_PERIOD: Duration = Duration::from_millis(200);
@@ -56,11 +56,7 @@ fn diagnose<'a>(cluster: &Cluster, overview: &'a Overview, shard: ShardId) -> Di
 
 /// The nodes on which a shard can start empty.
 fn empty_hosts(overview: &Overview, shard: ShardId) -> Result<Vec<NodeId>, Status> {
-    let is_able = |node: &NodeId| {
-        overview.nodes[node]
-            .as_ref()
-            .is_ok_and(|it| it.version >= EMPTY_START_SINCE)
-    };
+    let is_able = |node: &NodeId| overview.nodes[node].is_ok();
     let hosts: Vec<_> = overview.nodes.keys().copied().filter(is_able).collect();
     if shard == ShardId::DEFINITIONS || hosts.is_empty() {
         let text =

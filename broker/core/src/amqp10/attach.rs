@@ -179,14 +179,13 @@ impl Amqp10Session {
         let (mut queue, mut source) = (MemoryQueue::default(), Source::default());
         state.address = MANAGEMENT.into();
         if is_volatile {
-            let (endpoint, version) =
-                (&mut self.client.endpoint, cx.env.topology.cluster_version());
+            let endpoint = &mut self.client.endpoint;
             let own = ReplyAddress {
                 session: endpoint.id,
                 channel: state.number(),
-                nonce: reply_address::nonce(endpoint.random.next_u64(), version),
+                nonce: reply_address::nonce(endpoint.random.next_u64()),
             };
-            queue.reply_nonce = Some(own.within(endpoint.vhost_name(), version).nonce);
+            queue.reply_nonce = Some(own.within(endpoint.vhost_name()).nonce);
             self.client.wire.replies_changed = true;
             state.address = address::queue(reply_address::address_text(own).as_bytes()).into();
             (source.dynamic, source.expiry_policy) = (true, UNTIL_DETACH);

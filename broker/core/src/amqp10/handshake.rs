@@ -250,7 +250,6 @@ pub(super) fn refusal(EntryError { reason, error }: EntryError) -> Fault {
         EntryRefusal::NoVhost => condition::NOT_FOUND,
         EntryRefusal::NotAllowed => condition::UNAUTHORIZED_ACCESS,
         EntryRefusal::Limit => condition::RESOURCE_LIMIT_EXCEEDED,
-        EntryRefusal::NotUpgraded => condition::NOT_ALLOWED,
     };
     Fault::new(condition, error.text)
 }

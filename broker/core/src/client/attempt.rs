@@ -59,7 +59,6 @@ impl<P> Client<P> {
         let reason = match refusal.reason {
             EntryRefusal::NoVhost | EntryRefusal::NotAllowed => Rejection::Vhost,
             EntryRefusal::Limit => Rejection::Limit,
-            EntryRefusal::NotUpgraded => Rejection::Handshake,
         };
         self.note_refusal(reason, &refusal.error.text);
     }

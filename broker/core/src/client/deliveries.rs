@@ -16,7 +16,7 @@ use crate::endpoint::consumer::deliver::{DeliverySink, Written};
 use crate::endpoint::context::StepContext;
 use crate::exception::Exception;
 use crate::shard::effect::{Delivered, DeliveredIter, DeliveredList};
-use crate::shard::input::{UNSENT_SINCE, Verdict};
+use crate::shard::input::Verdict;
 
 /// The connection is closed if more than this many bytes of replies wait for space in the outbox.
 const REPLY_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -233,10 +233,6 @@ impl<P> Client<P> {
         number: u32,
         cx: &mut StepContext<'_, '_>,
     ) {
-        let verdict = match cx.env.topology.cluster_version() >= UNSENT_SINCE {
-            true => Verdict::Unsent,
-            false => Verdict::Requeue { failed: false },
-        };
         let endpoint = &mut self.endpoint;
         let (Some(holding), Some(held)) = (endpoint.holders.get(number), &mut consumers.held)
         else {
@@ -246,7 +242,7 @@ impl<P> Client<P> {
         held.deliveries.retain_mut(|(of, messages)| {
             if *of == number {
                 for delivered in messages {
-                    let settle = single(queue, holder, delivered.id, verdict);
+                    let settle = single(queue, holder, delivered.id, Verdict::Unsent);
                     endpoint.settles.add(shard, settle, cx.work);
                 }
             }

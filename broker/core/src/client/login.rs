@@ -79,8 +79,6 @@ pub(crate) enum EntryRefusal {
     NotAllowed,
     /// The vhost or the user has reached its connection limit.
     Limit,
-    /// A node of the cluster is too old for the protocol.
-    NotUpgraded,
 }
 
 impl EntryRefusal {
@@ -379,11 +377,6 @@ impl<P> Client<P> {
         cx: &StepContext<'_, '_>,
     ) -> Result<(), EntryError> {
         let topology = cx.env.topology;
-        if topology.cluster_version() < self.protocol.since() {
-            let (name, version) = (self.protocol.name(), details.version);
-            let text = format!("{name} {version} is refused until all nodes are upgraded");
-            return Err(EntryRefusal::NotUpgraded.with_text(text));
-        }
         let is_trusted = *identity == Identity::Operator;
         let subject = identity
             .subject()

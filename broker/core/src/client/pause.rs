@@ -12,7 +12,7 @@ use warren_cluster_core::ids::ShardId;
 use super::Client;
 use crate::endpoint::context::StepContext;
 use crate::shard::effect::Delivered;
-use crate::shard::input::{Input, PAUSES_SINCE};
+use crate::shard::input::Input;
 
 /// The memory that a waiting message takes in addition to its contents.
 const MESSAGE_BYTES: usize = 128;
@@ -33,9 +33,7 @@ impl<P> Client<P> {
         messages: &[Delivered],
         cx: &mut StepContext<'_, '_>,
     ) {
-        if self.deliveries.len() <= self.options.unwritten_deliveries_min
-            || cx.env.topology.cluster_version() < PAUSES_SINCE
-        {
+        if self.deliveries.len() <= self.options.unwritten_deliveries_min {
             return;
         }
         let pause = self.pause.get_or_insert_default();

@@ -3,7 +3,7 @@
 use warren_protocol::{ReplyCode, Table};
 
 use super::{Client, stream_arguments};
-use crate::definitions::{OPTIONS_SINCE, QueueKind, arguments};
+use crate::definitions::{QueueKind, arguments};
 use crate::endpoint::consumer::{Consumers, Subscription};
 use crate::endpoint::context::StepContext;
 use crate::endpoint::{Endpoint, short};
@@ -128,7 +128,6 @@ fn timeout(
     }) {
         return Ok(None);
     }
-    arguments::check_since(key, OPTIONS_SINCE, topology.cluster_version())?;
     Ok(Some(u32::try_from(millis).unwrap_or(u32::MAX)))
 }
 

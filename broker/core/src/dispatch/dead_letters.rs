@@ -15,7 +15,6 @@ use warren_cluster_core::batch::Batch;
 use warren_cluster_core::ids::{NodeId, ShardId, Time};
 use warren_protocol::{FieldTable, FieldValue, Properties, Property, ShortStr, ShortString};
 
-use crate::definitions::LOSSLESS_SINCE;
 use crate::definitions::mqtt::{StoreName, is_session_name};
 use crate::definitions::{DeadLetterTarget, DestinationKind, HOLDING_QUEUE, OwnQueue};
 use crate::ids::{QueueId, SessionId};
@@ -29,7 +28,7 @@ use crate::shard::effect::{DeadMessage, DeathReason, OutgoingDeadLetter};
 use crate::shard::input::Recipient;
 use crate::topology::route::for_each_extra_key;
 use crate::topology::{Destination, Queue, RouteBuffer, Topology, Vhost};
-use first_death::{FirstDeath, SHORT_HEADS_SINCE};
+use first_death::FirstDeath;
 
 pub use histories::copies_for_new_bindings;
 pub use router::Router;
@@ -82,8 +81,7 @@ fn targets(
 ) -> Vec<(Target, Vec<QueueId>)> {
     let source = topology.queue(source);
     let vhost = source.and_then(|it| topology.vhost(&it.vhost));
-    let refusing =
-        vhost.filter(|it| it.may_refuse() && topology.cluster_version() >= LOSSLESS_SINCE);
+    let refusing = vhost.filter(|it| it.may_refuse());
     let mut to = Vec::with_capacity(found.len());
     for (shard, mut queues) in found {
         if let Some(vhost) = refusing {
@@ -156,17 +154,15 @@ fn find(topology: &Topology, dead: &DeadMessage, notes: &mut Notes) -> Option<Fo
             exchange: &target.exchange,
             routing_key: target.routing_key.as_deref(),
         };
-        let is_short = topology.cluster_version() >= SHORT_HEADS_SINCE;
-        find_first(vhost, (&death, is_short), (dead, &parts), notes)
+        find_first(vhost, &death, (dead, &parts), notes)
     });
     found.find(|(_, to)| !to.is_empty())
 }
 
-/// Routes a first death. Its headers are written only if an exchange reads them, or if the head
-/// cannot be a short one.
+/// Routes a first death. Its headers are written only if an exchange reads them.
 fn find_first(
     vhost: &Vhost,
-    (death, is_short): (&FirstDeath<'_>, bool),
+    death: &FirstDeath<'_>,
     (dead, parts): (&DeadMessage, &MessageParts<'_>),
     notes: &mut Notes,
 ) -> Option<Found> {
@@ -180,12 +176,9 @@ fn find_first(
             .route(exchange, routing_key, routed, &mut buffer)
             .ok()?;
     }
-    notes.is_repeatable = is_by_key && is_short;
+    notes.is_repeatable = is_by_key;
     notes.histories.extend_from_slice(buffer.histories());
-    let head = match is_short {
-        true => death.short_head(),
-        false => encoded_head(&death.letter(parts, &mut properties)),
-    };
+    let head = death.short_head();
     let to = buffer.destinations().iter().filter(|to| {
         let is_cycle = to.queue == dead.queue && dead.reason != DeathReason::Rejected;
         notes.dropped += u32::from(is_cycle);

@@ -52,8 +52,6 @@ pub struct Unconfirmed {
     pub publishes: u32,
     /// The number of copies for the firehose tracer.
     pub copies: u32,
-    /// The batch is a single publish for a queue that can refuse it.
-    pub has_own_batch: bool,
 }
 
 /// Why a command has a batch of its own.
@@ -248,7 +246,6 @@ impl Publisher {
             open.batch.forbid_merging();
         }
         let flight = &mut self.flights[(number - self.first_number) as usize];
-        flight.unconfirmed.has_own_batch = alone.may_be_refused;
         if let Some(body) = alone.body {
             flight.bytes += body.len();
             self.bytes_in_flight += body.len();

@@ -12,10 +12,7 @@ pub const NAME: &str = "amq.rabbitmq.reply-to";
 
 pub const ADDRESS_PREFIX: &str = "amq.rabbitmq.reply-to.";
 
-/// From this cluster version on, an address works in only one vhost.
-const BOUND_SINCE: u32 = 2;
-
-/// The bit in a nonce that marks its address as valid in only one vhost.
+/// Every nonce has this bit. Version 0.5.0 binds an address to its vhost only if the bit is set.
 const BOUND: u64 = 1 << 63;
 
 /// Identifies the reply consumer of a channel.
@@ -29,22 +26,15 @@ pub struct ReplyAddress {
 
 /// The nonce for a new address.
 #[must_use]
-pub fn nonce(random: u64, cluster_version: u32) -> u64 {
-    if cluster_version < BOUND_SINCE {
-        random & !BOUND
-    } else {
-        random | BOUND
-    }
+pub fn nonce(random: u64) -> u64 {
+    random | BOUND
 }
 
 impl ReplyAddress {
     /// Resolves a client's address within its vhost. The hash prevents a client from computing an
     /// address that resolves to a consumer in another vhost.
     #[must_use]
-    pub fn within(self, vhost: &str, cluster_version: u32) -> Self {
-        if cluster_version < BOUND_SINCE || self.nonce & BOUND == 0 {
-            return self;
-        }
+    pub fn within(self, vhost: &str) -> Self {
         let hash = Sha256::new()
             .chain_update(self.nonce.to_le_bytes())
             .chain_update(vhost)
@@ -103,16 +93,11 @@ mod tests {
             channel: 1,
             nonce,
         };
-        let told = address(nonce(7, BOUND_SINCE));
-        let here = told.within("here", BOUND_SINCE);
-        assert_ne!(here, told.within("there", BOUND_SINCE));
+        let told = address(nonce(7));
+        let here = told.within("here");
+        assert_ne!(here, told.within("there"));
         // A resolved address is not valid as an address that a client sends.
-        assert_ne!(here.within("there", BOUND_SINCE), here);
-        // Addresses from before the upgrade keep working.
-        let old = address(nonce(u64::MAX, BOUND_SINCE - 1));
-        assert_eq!(old.within("here", BOUND_SINCE), old);
-        let others = address(u64::MAX);
-        assert_eq!(others.within("here", BOUND_SINCE - 1), others);
+        assert_ne!(here.within("there"), here);
     }
 
     #[test]

@@ -13,13 +13,12 @@ use warren_protocol::{FieldValue, Properties};
 use super::dead_letters::{headers, with_headers};
 use crate::auth::access::{Access, AccessCache, Resource};
 use crate::auth::external::{Authorizer, Question};
-use crate::definitions::mqtt::WILL_CONTROL_SINCE;
 use crate::message::MessageParts;
 use crate::shard::mqtt::{MqttInput, Will};
 use crate::topology::{Destination, Topology, Vhost};
 
 /// Its value is an array, which no property of an MQTT client is converted to. It has the internal
-/// user or no value, the client id, and from [`WILL_CONTROL_SINCE`] on the delay, for restores.
+/// user or no value, the client id, and the delay, for restores. Version 0.4.0 omitted the delay.
 const AUTHOR: &str = "x-mqtt-will-author";
 /// A review starts this long before its will is due, which covers a backend's default time limit.
 const REVIEW_LEAD: Duration = Duration::from_secs(6);
@@ -52,17 +51,15 @@ pub fn encode(
     parts: &MessageParts<'_>,
     delay: u32,
     (user, client_id): (Option<&str>, &str),
-    cluster_version: u32,
 ) -> Will {
     let mut message = BytesMut::new();
-    let has_delay_field = cluster_version >= WILL_CONTROL_SINCE;
-    if delay > 0 && (user.is_some() || has_delay_field) {
+    if delay > 0 {
         let published = Properties::from_raw(parts.properties);
         let mut headers = headers(published);
         while headers.remove(AUTHOR).is_some() {}
         let text = |it: &str| FieldValue::LongStr(it.into());
-        let mut author = vec![user.map_or(FieldValue::Void, text), text(client_id)];
-        author.extend(has_delay_field.then_some(FieldValue::Long(delay.into())));
+        let delay = FieldValue::Long(delay.into());
+        let author = vec![user.map_or(FieldValue::Void, text), text(client_id), delay];
         let properties = &with_headers(published, &headers.with(AUTHOR, author));
         MessageParts {
             properties,

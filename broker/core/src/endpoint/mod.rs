@@ -93,8 +93,6 @@ pub struct Endpoint {
     missed: Vec<MissedNode>,
     /// It is set only while messages for a recent-history exchange are in flight.
     history_batches: Option<Box<producer::histories::HistoryBatches>>,
-    /// Batches below this number may have been written before cluster version 3.
-    legacy_batches_end: u64,
     /// The client has asked to close the session.
     is_draining: bool,
     counters: Option<Box<SessionCounters>>,
@@ -124,7 +122,6 @@ impl Endpoint {
             until_sample: SAMPLE_WEIGHT,
             missed: Vec::new(),
             history_batches: None,
-            legacy_batches_end: 0,
             is_draining: false,
             counters: None,
             watched: None,

@@ -243,7 +243,6 @@ impl From<EntryError> for Failure {
             EntryRefusal::NoVhost => Reason::BAD_CREDENTIALS,
             EntryRefusal::NotAllowed => Reason::NOT_AUTHORIZED,
             EntryRefusal::Limit => Reason::QUOTA_EXCEEDED,
-            EntryRefusal::NotUpgraded => Reason::SERVER_UNAVAILABLE,
         };
         Self::new(reason, refusal.error.text)
     }

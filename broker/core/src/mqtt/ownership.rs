@@ -18,7 +18,7 @@ use super::{CHANNEL, MqttSession};
 use crate::auth::access::{Access, Resource};
 use crate::auth::external::Question;
 use crate::client::{Lifecycle as _, Need, OwnedNeed, Started};
-use crate::definitions::mqtt::{WILL_CONTROL_SINCE, session_queue};
+use crate::definitions::mqtt::session_queue;
 use crate::dispatch::mqtt::{Connect, SessionStore};
 use crate::dispatch::wills::{self, WillReview};
 use crate::dispatch::work::Item;
@@ -281,7 +281,6 @@ impl MqttSession {
             &parts,
             will.delay,
             (user, &self.terms.client_id),
-            cx.env.topology.cluster_version(),
         ))
     }
 
@@ -406,11 +405,9 @@ impl MqttSession {
             let (id, token) = (self.terms.client_id.as_bytes(), endpoint.token(CHANNEL));
             it.store
                 .disconnect(id, it.will_key.is_some(), it.new_expiry, token, cx.work);
-            if cx.env.topology.cluster_version() >= WILL_CONTROL_SINCE {
-                cx.work
-                    .items
-                    .extend(self.will_review(&it).map(Item::ReviewWill));
-            }
+            cx.work
+                .items
+                .extend(self.will_review(&it).map(Item::ReviewWill));
         }
     }
 

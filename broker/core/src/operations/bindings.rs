@@ -32,9 +32,6 @@ use crate::operations::Answer;
 use crate::shard::input::{Input, Recipient};
 use crate::topology::{Exchange, Queue, Vhost, hash_and_random, headers};
 
-/// The first cluster version whose nodes can read [`Recipient::queue`].
-const RECIPIENT_IDS_SINCE: u32 = 5;
-
 /// The names of a binding's source and destination, without line breaks.
 struct Names<'a> {
     source: Cow<'a, [u8]>,
@@ -180,11 +177,9 @@ impl Step<'_, '_> {
                 row: marker_of(&row),
             })
         });
-        let has_id = bind.destination_kind == DestinationKind::Queue
-            && topology.cluster_version() >= RECIPIENT_IDS_SINCE;
         let to = Recipient {
             kind: bind.destination_kind,
-            queue: match has_id {
+            queue: match bind.destination_kind == DestinationKind::Queue {
                 true => Some(vhost.queue(&names.destination)?.id()),
                 false => None,
             },

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use warren_cluster_core::rows::{Precondition, Transaction, Write};
 
 use super::Refusal;
-use crate::definitions::mqtt::DEVICES_SINCE;
 use crate::definitions::{ClientRule, RuleKind, Selector, VhostKey};
 use crate::topology::{Topology, Vhost};
 
@@ -23,17 +22,11 @@ const REASON_BYTES_MAX: usize = 1000;
 /// The number of expired bans that one transaction deletes.
 const PRUNED_MAX: usize = 100;
 
-/// The error of a feature that an older node of the cluster would ignore.
-pub const NOT_UPGRADED: &str = "managing MQTT clients needs Warren 0.5.0 or later on all nodes";
-
 /// Creates a rule, or replaces the one with the same selector.
 ///
 /// # Errors
 /// If the rule is not valid, its vhost does not exist, or there are too many rules.
 pub fn set(topology: &Topology, rule: &ClientRule) -> Result<Transaction, Refusal> {
-    if topology.cluster_version() < DEVICES_SINCE {
-        return Err(Refusal::Invalid(NOT_UPGRADED.to_owned()));
-    }
     let vhost = find_vhost(topology, &rule.vhost)?;
     validate(rule).map_err(Refusal::Invalid)?;
     let obsolete = match rule.kind {

@@ -53,9 +53,8 @@ impl Step<'_, '_> {
         if name.starts_with(b"amq.") {
             return Err(arguments::reserved("exchange", &name));
         }
-        let version = self.context.topology.cluster_version();
         let declared = (kind, &wanted.arguments);
-        arguments::check_exchange(&self.actor.vhost, &name, declared, version)?;
+        arguments::check_exchange(&self.actor.vhost, &name, declared)?;
         let row = ExchangeRow {
             kind,
             durable: declare.durable,

@@ -11,8 +11,8 @@ use super::Refusal;
 use crate::auth::subject::Subject;
 use crate::definitions::limits::applies;
 use crate::definitions::{
-    ConnectionRow, OPTIONS_SINCE, ParameterKey, ParameterRow, RowStore, UserKey, UserLimits,
-    VhostKey, VhostLimits, kind,
+    ConnectionRow, ParameterKey, ParameterRow, RowStore, UserKey, UserLimits, VhostKey,
+    VhostLimits, kind,
 };
 use crate::dispatch::work::Work;
 use crate::exception::Exception;
@@ -22,7 +22,7 @@ use crate::topology::{Topology, Vhost};
 /// Replaces the limits of a vhost.
 ///
 /// # Errors
-/// If the vhost does not exist, or the cluster does not support a quota yet.
+/// If the vhost does not exist.
 pub fn set_of_vhost(
     topology: &Topology,
     name: &str,
@@ -31,10 +31,6 @@ pub fn set_of_vhost(
     if topology.vhost(name).is_none() {
         return Err(Refusal::NotFound(format!("no vhost '{name}'")));
     }
-    limits
-        .quotas
-        .check_version(topology.cluster_version())
-        .map_err(Refusal::Invalid)?;
     let vhost = Precondition::Present(VhostKey { name }.encode());
     Ok(Transaction {
         preconditions: vec![vhost],
@@ -45,7 +41,7 @@ pub fn set_of_vhost(
 /// Changes some limits of a vhost, without overwriting a concurrent change of the others.
 ///
 /// # Errors
-/// If the vhost does not exist, or the cluster does not support a quota yet.
+/// If the vhost does not exist.
 pub fn change_of_vhost(
     topology: &Topology,
     name: &str,
@@ -137,8 +133,7 @@ pub fn check_channel(
 /// Whether any limit applies to a connection, so that it must be counted.
 #[must_use]
 pub fn counts(topology: &Topology, vhost: &str, account: Option<&str>) -> bool {
-    topology.cluster_version() >= OPTIONS_SINCE
-        && (is_user_limited(topology, account) || is_vhost_limited(topology, vhost))
+    is_user_limited(topology, account) || is_vhost_limited(topology, vhost)
 }
 
 fn is_user_limited(topology: &Topology, account: Option<&str>) -> bool {

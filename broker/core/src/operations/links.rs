@@ -13,7 +13,7 @@ use super::Refusal;
 use super::users::check_name;
 use crate::auth::identity::{Identity, Privilege};
 use crate::definitions::links::{self, Component, Upstream, Uri, set_members};
-use crate::definitions::{LINK_STATE_SINCE, LinkKey, ParameterRow, Pattern, VhostKey};
+use crate::definitions::{LinkKey, ParameterRow, Pattern, VhostKey};
 use crate::topology::{LinkParameters, Topology};
 
 /// Creates or replaces a parameter.
@@ -31,8 +31,7 @@ pub fn set(
         return Err(Refusal::NotFound(format!("no vhost '{vhost}'")));
     }
     let invalid = |cause| Refusal::Invalid(format!("{} '{name}': {cause}", component.name()));
-    let uris = component.check(row, topology.cluster_version());
-    let uris = uris.map_err(invalid)?;
+    let uris = component.check(row).map_err(invalid)?;
     let checked = match component {
         Component::Shovel => check_uris(topology, &uris, "/", setter),
         Component::Upstream => check_uris(topology, &uris, vhost, setter),
@@ -142,8 +141,7 @@ pub fn clear(
     };
     let row = found.row_key(vhost);
     // A new shovel of the same name must not inherit the position, even if no node runs this one.
-    let has_state =
-        component == Component::Shovel && topology.cluster_version() >= LINK_STATE_SINCE;
+    let has_state = component == Component::Shovel;
     let state = has_state.then(|| LinkKey::of_shovel(vhost, name).encode());
     let rows = state.into_iter().chain([row.clone()]);
     Ok(Transaction {

@@ -3,7 +3,7 @@
 use warren_cluster_core::rows::{Precondition, Transaction, Write};
 
 use super::{Answer, Next, Operation, Stage, Step};
-use crate::definitions::mqtt::{MARKER, MQTT_SINCE, StoreName, client_of};
+use crate::definitions::mqtt::{MARKER, SHARED_PREFIX, StoreName, client_of};
 use crate::definitions::{ExchangeKey, QueueRow, RowStore, changes};
 use crate::exception::{Exception, resource};
 use crate::ids::QueueId;
@@ -11,10 +11,6 @@ use crate::topology::{Queue, Vhost};
 
 impl Step<'_, '_> {
     pub(super) fn declare_mqtt_stores(&mut self) -> Result<Next, Exception> {
-        if self.context.topology.cluster_version() < MQTT_SINCE {
-            let text = "MQTT is not supported until all nodes of the cluster have been upgraded";
-            return Err(Exception::precondition(text));
-        }
         let mut all = Transaction::default();
         self.add_missing_stores(self.vhost()?, &mut all);
         if all.writes.is_empty() {
@@ -34,11 +30,7 @@ impl Step<'_, '_> {
         row: &QueueRow,
         transaction: &mut Transaction,
     ) {
-        if row.durable
-            && client_of(name).is_some()
-            && self.context.topology.cluster_version() >= MQTT_SINCE
-            && vhost.mqtt_layout().is_none()
-        {
+        if row.durable && client_of(name).is_some() && vhost.mqtt_layout().is_none() {
             self.add_missing_stores(vhost, transaction);
         }
     }
@@ -87,7 +79,7 @@ impl Step<'_, '_> {
     ) -> Result<Option<Precondition>, Exception> {
         if store != RowStore::Replicated
             || row.arguments.get(MARKER).is_none()
-            || !self.context.topology.is_shared_subscription(name)
+            || !name.starts_with(SHARED_PREFIX)
         {
             return Ok(None);
         }

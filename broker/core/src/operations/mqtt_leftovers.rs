@@ -9,7 +9,7 @@ use warren_cluster_core::ids::Instant;
 use warren_cluster_core::rows::Version;
 
 use super::removal::Removal;
-use crate::definitions::mqtt::{StoreName, client_of};
+use crate::definitions::mqtt::{SHARED_PREFIX, StoreName, client_of};
 use crate::definitions::{DestinationKind, RowStore};
 use crate::dispatch::mqtt::SessionStore;
 use crate::dispatch::work::Work;
@@ -77,7 +77,7 @@ fn offer_to_session(topology: &Topology, queue: &Queue, work: &mut Work) {
 
 fn delete_empty_groups(topology: &Topology, vhost: &Vhost, newest: Version, work: &mut Work) {
     let empty = vhost.exchanges().filter(|it| {
-        topology.is_shared_subscription(&it.name)
+        it.name.starts_with(SHARED_PREFIX)
             && it.row.internal
             && it.row.auto_delete
             && it.version <= newest

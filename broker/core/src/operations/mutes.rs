@@ -7,7 +7,6 @@ use warren_cluster_core::rows::{Transaction, Write};
 
 use super::Refusal;
 use crate::definitions::Mute;
-use crate::definitions::mqtt::DEVICES_SINCE;
 use crate::topology::Topology;
 
 const MUTES_MAX: usize = 1000;
@@ -71,10 +70,6 @@ pub fn set(topology: &Topology, mute: &Mute) -> Result<Transaction, Refusal> {
 }
 
 fn check_pattern(topology: &Topology, mute: &Mute) -> Result<(), Refusal> {
-    if topology.cluster_version() < DEVICES_SINCE {
-        let text = "cannot mute by pattern until all nodes run 0.5.0 or later";
-        return Err(Refusal::Invalid(text.to_owned()));
-    }
     let others = topology.mutes().map(|it| it.1).filter(|it| {
         it.is_pattern
             && (&it.kind, &it.vhost) == (&mute.kind, &mute.vhost)
@@ -196,16 +191,6 @@ mod tests {
         add(&mut topology, &mute("b", 999, 9)).unwrap();
         add(&mut topology, &mute("a", 999, 10)).unwrap();
         assert_eq!(topology.mutes().count(), 3);
-    }
-
-    #[test]
-    fn pattern_is_refused_until_all_nodes_know_patterns() {
-        let pattern = Mute {
-            is_pattern: true,
-            ..mute("a", 1, 0)
-        };
-        let refused = set(&topology(), &pattern).unwrap_err();
-        assert!(refused.to_string().contains("0.5.0"), "{refused}");
     }
 
     #[test]

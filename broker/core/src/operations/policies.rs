@@ -6,7 +6,7 @@ use warren_cluster_core::rows::{Precondition, Transaction, Write};
 use super::Refusal;
 use super::users::check_name;
 use crate::definitions::policy_settings::SettingError;
-use crate::definitions::{OPTIONS_SINCE, PolicyKey, PolicyRow, VhostKey};
+use crate::definitions::{PolicyKey, PolicyRow, VhostKey};
 use crate::topology::Topology;
 use crate::topology::new_policies::{Validator, holding_queue};
 
@@ -40,12 +40,8 @@ pub fn set(
 
 /// Validates a policy's settings and pattern.
 fn check(topology: &Topology, key: PolicyKey<'_>, policy: &PolicyRow) -> Result<(), Refusal> {
-    if topology.cluster_version() < OPTIONS_SINCE {
-        let text = "policies are not supported until all nodes of the cluster have been upgraded";
-        return Err(Refusal::Invalid(text.to_owned()));
-    }
     let vhost = topology.vhost(key.vhost).map(AsRef::as_ref);
-    match Validator::new(vhost, topology.cluster_version()).admit(key.kind, key.name, policy) {
+    match Validator::new(vhost).admit(key.kind, key.name, policy) {
         Ok(()) => Ok(()),
         Err(SettingError::Invalid(text)) => {
             Err(Refusal::Invalid(format!("Validation failed\n\n{text}\n")))

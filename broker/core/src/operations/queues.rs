@@ -12,8 +12,7 @@ use crate::auth::access::{self, Access, Resource};
 use crate::definitions::mqtt::{MARKER, client_of, client_of_clean_queue};
 use crate::definitions::shard_choice::is_client_local;
 use crate::definitions::{
-    DeclareQueue, OPTIONS_SINCE, Owner, QueueKind, QueueRow, RowStore, arguments, changes,
-    equivalence,
+    DeclareQueue, Owner, QueueKind, QueueRow, RowStore, arguments, changes, equivalence,
 };
 use crate::exception::{Exception, resource};
 use crate::ids::QueueId;
@@ -21,7 +20,7 @@ use crate::names::strip_line_breaks;
 use crate::operations::{Actor, Answer, Operation};
 use crate::server_names;
 use crate::shard::effect::Reply;
-use crate::shard::input::{BROWSING_SINCE, Input, MOVES_SINCE};
+use crate::shard::input::Input;
 use crate::shard::stream::StreamAnswer;
 use crate::topology::object_limits::NewObjects;
 use crate::topology::{Queue, Vhost};
@@ -52,8 +51,7 @@ impl Step<'_, '_> {
             // counts, renews `x-expires` and knows whether the queue is closed.
             return Ok(self.count(&queue));
         }
-        let version = self.context.topology.cluster_version();
-        let kind = arguments::check_queue(&self.actor.vhost, default, &wanted, version)?;
+        let kind = arguments::check_queue(&self.actor.vhost, default, &wanted)?;
         if let Err(cause) = self.check_queue_limits(vhost, NewObjects::QUEUE) {
             let name = String::from_utf8_lossy(&wanted.name);
             return Err(Exception::precondition(format!(
@@ -393,7 +391,7 @@ impl Step<'_, '_> {
             } => Input::Discard {
                 queue,
                 messages: messages.clone(),
-                were_moved: *were_moved && self.context.topology.cluster_version() >= MOVES_SINCE,
+                were_moved: *were_moved,
                 requester,
                 token,
             },
@@ -404,19 +402,6 @@ impl Step<'_, '_> {
                 token,
             },
         };
-        let since = match input {
-            Input::Purge { .. } => 0,
-            Input::List {
-                body_bytes: Some(_),
-                ..
-            } => BROWSING_SINCE,
-            _ => OPTIONS_SINCE,
-        };
-        if self.context.topology.cluster_version() < since {
-            let text =
-                "this operation is not supported until all nodes of the cluster have been upgraded";
-            return Err(Exception::precondition(text));
-        }
         self.work.request(shard, input);
         Ok(Next::Wait(Stage::AwaitingLeader))
     }

@@ -11,6 +11,7 @@ use std::iter::Peekable;
 
 use warren_cluster_core::rows::{Precondition, RowKey, Transaction, Version, Write};
 
+use crate::definitions::mqtt::SHARED_PREFIX;
 use crate::definitions::{DestinationKind, ExchangeKey, QueueKey, RowStore};
 use crate::dispatch::work::Work;
 use crate::ids::Token;
@@ -114,7 +115,7 @@ impl<'a> Removal<'a> {
     ) -> (Option<&'a Queue>, Option<Precondition>) {
         let (name, row) = (&*exchange.name, &exchange.row);
         let is_shared = row.internal && row.auto_delete && row.own_queue().is_none();
-        if !(is_shared && self.topology.is_shared_subscription(name)) {
+        if !(is_shared && name.starts_with(SHARED_PREFIX)) {
             return (vhost.own_queue(exchange), None);
         }
         let queue = vhost.queue(name);

@@ -214,7 +214,6 @@ impl Step<'_, '_> {
 
     fn super_stream_rows(&self, wanted: &SuperStream) -> Result<Transaction, Exception> {
         let vhost = &*self.actor.vhost;
-        let version = self.context.topology.cluster_version();
         let exchange = ExchangeRow {
             kind: ExchangeKind::Direct,
             durable: true,
@@ -228,7 +227,7 @@ impl Step<'_, '_> {
         for (order, partition) in (0_i64..).zip(&wanted.partitions) {
             let declare = stream_declaration(&partition.stream, wanted.arguments.clone())?;
             let row = QueueRow {
-                kind: arguments::check_queue(vhost, QueueKind::Stream, &declare, version)?,
+                kind: arguments::check_queue(vhost, QueueKind::Stream, &declare)?,
                 arguments: declare.arguments,
                 ..QueueRow::durable_classic(shard)
             };

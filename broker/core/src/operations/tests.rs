@@ -10,8 +10,8 @@ use warren_protocol::{FieldTable, FieldValue, ReplyCode, ShortString};
 use super::*;
 use crate::auth::subject::Subject;
 use crate::definitions::{
-    Bind, DeclareExchange, DeclareQueue, DestinationKind, ExchangeKind, ExchangeRow, OPTIONS_SINCE,
-    PermissionKey, PermissionRow, RowStore, UserKey, UserRow, VhostKey, VhostRow, changes,
+    Bind, DeclareExchange, DeclareQueue, DestinationKind, ExchangeKind, ExchangeRow, PermissionKey,
+    PermissionRow, RowStore, UserKey, UserRow, VhostKey, VhostRow, changes,
 };
 use crate::dispatch::work::Item;
 use crate::ids::MessageId;
@@ -38,7 +38,6 @@ impl World {
             asked: Vec::new(),
             draws: 0,
         };
-        world.topology.set_cluster_version(OPTIONS_SINCE);
         let put = |row, value| Write::Put { row, value };
         let (user, vhost) = ("u", "/");
         let all = || ".*".to_owned();
@@ -718,9 +717,8 @@ fn declares_again(gone: &Reply) {
     assert!(world.vhost().queue(b"q").is_none());
 }
 
-/// A node of the previous version could not decode the request.
 #[test]
-fn listing_and_discarding_messages_need_the_cluster_version() {
+fn messages_are_listed_and_discarded() {
     let mut world = World::new();
     assert!(world.run(1, queue("q", true, false)).is_ok());
     let (name, from, limit) = (b"q".to_vec(), MessageId(0), 1);
@@ -730,7 +728,7 @@ fn listing_and_discarding_messages_need_the_cluster_version() {
         limit,
         body_bytes: None,
     };
-    let page = world.run(0, list.clone()).expect("there is a page");
+    let page = world.run(0, list).expect("there is a page");
     assert_eq!(page, Answer::Messages(Box::default()));
     let (name, messages) = (b"q".to_vec(), vec![MessageId(7)]);
     let discard = Operation::DiscardMessages {
@@ -738,14 +736,8 @@ fn listing_and_discarding_messages_need_the_cluster_version() {
         messages,
         were_moved: false,
     };
-    let discarded = world.run(0, discard.clone());
+    let discarded = world.run(0, discard);
     assert_eq!(discarded, Ok(Answer::QueuePurged { messages: 1 }));
-    world.topology.set_cluster_version(OPTIONS_SINCE - 1);
-    for operation in [list, discard] {
-        assert_eq!(refused(world.run(0, operation)).0, 406);
-    }
-    let name = b"q".to_vec();
-    assert!(world.run(0, Operation::PurgeQueue { name }).is_ok());
 }
 
 /// The queue's leader may be another node, which needs an address for its reply.

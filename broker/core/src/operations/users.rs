@@ -14,9 +14,6 @@ use crate::definitions::{
 };
 use crate::topology::{Topology, User};
 
-/// The cluster version from which nodes close the connections of deleted users.
-const DISCONNECTS_SINCE: u32 = 2;
-
 /// A hashed password.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret {
@@ -53,12 +50,8 @@ impl Secret {
     /// Imports a hash in base64. Without the name of an algorithm, the hash's length determines it.
     ///
     /// # Errors
-    /// If no password could match the hash, or not all nodes know its algorithm.
-    pub fn hashed(
-        topology: &Topology,
-        algorithm: Option<&str>,
-        hash: &str,
-    ) -> Result<Self, Refusal> {
+    /// If no password could match the hash.
+    pub fn hashed(algorithm: Option<&str>, hash: &str) -> Result<Self, Refusal> {
         let wrong = |cause: &str| Refusal::Invalid(format!("password_hash: {cause}"));
         let hash = password::from_base64(hash).ok_or_else(|| wrong("is not valid base64"))?;
         let fits = |it: &HashingAlgorithm| {
@@ -70,11 +63,6 @@ impl Secret {
             Some(name) => wrong(&format!("not a valid '{name}' hash")),
             None => wrong("no supported algorithm produces a hash of this length"),
         })?;
-        if !topology.knows_hashing(algorithm) {
-            return Err(wrong(
-                "the algorithm is not supported until all nodes of the cluster have been upgraded",
-            ));
-        }
         Ok(Self { hash, algorithm })
     }
 
@@ -147,7 +135,7 @@ pub fn put(
 /// that nodes close its connections. Its permissions stay.
 ///
 /// # Errors
-/// If the user does not exist, or `disconnect` is set and not all nodes support it.
+/// If the user does not exist.
 pub fn set_password(
     topology: &Topology,
     name: &str,
@@ -161,11 +149,6 @@ pub fn set_password(
         }
     })?;
     if disconnect {
-        if topology.cluster_version() < DISCONNECTS_SINCE {
-            let text = "the password was not changed: closing the user's connections is not \
-                        supported until all nodes of the cluster have been upgraded";
-            return Err(Refusal::Invalid(text.to_owned()));
-        }
         let row = UserKey { name }.encode();
         transaction.writes.insert(0, Write::Delete { row });
     }
@@ -195,10 +178,6 @@ pub fn set_limits(
             "max-stored-bytes applies only to vhosts".to_owned(),
         ));
     }
-    limits
-        .quotas
-        .check_version(topology.cluster_version())
-        .map_err(Refusal::Invalid)?;
     change(topology, name, |row| row.limits = limits)
 }
 
@@ -272,7 +251,7 @@ pub fn set_permission(
     vhost: &str,
     permission: &PermissionRow,
 ) -> Result<Transaction, Refusal> {
-    check_patterns(topology, permission)?;
+    check_patterns(permission)?;
     find(topology, user)?;
     if topology.vhost(vhost).is_none() {
         return Err(Refusal::NotFound(format!("no vhost '{vhost}'")));
@@ -319,7 +298,7 @@ pub fn set_topic_permission(
     permission: &TopicPermissionRow,
 ) -> Result<Transaction, Refusal> {
     let (write, read) = (&permission.write, &permission.read);
-    check_expressions(topology, [("write", write), ("read", read)])?;
+    check_expressions([("write", write), ("read", read)])?;
     find(topology, key.user)?;
     if topology.vhost(key.vhost).is_none() {
         return Err(Refusal::NotFound(format!("no vhost '{}'", key.vhost)));
@@ -394,24 +373,18 @@ pub(super) fn checked_tags(tags: &[String]) -> Result<Vec<String>, Refusal> {
     Ok(tags)
 }
 
-fn check_patterns(topology: &Topology, permission: &PermissionRow) -> Result<(), Refusal> {
+fn check_patterns(permission: &PermissionRow) -> Result<(), Refusal> {
     let PermissionRow {
         configure,
         write,
         read,
     } = permission;
-    check_expressions(
-        topology,
-        [("configure", configure), ("write", write), ("read", read)],
-    )
+    check_expressions([("configure", configure), ("write", write), ("read", read)])
 }
 
-fn check_expressions<const N: usize>(
-    topology: &Topology,
-    patterns: [(&str, &String); N],
-) -> Result<(), Refusal> {
+fn check_expressions<const N: usize>(patterns: [(&str, &String); N]) -> Result<(), Refusal> {
     for (what, pattern) in patterns {
-        let checked = Pattern::new(pattern).check(topology.cluster_version());
+        let checked = Pattern::new(pattern).check();
         checked.map_err(|error| Refusal::Invalid(format!("{what}: {error}")))?;
     }
     Ok(())

@@ -6,11 +6,9 @@ use warren_cluster_core::rows::{Precondition, Transaction, Write};
 use super::removal::Removal;
 use super::users::{check_name, checked_tags, delete_grants};
 use super::{Refusal, limits};
-use crate::definitions::arguments::check_streams_since;
 use crate::definitions::limits::TEXT_BYTES_MAX;
 use crate::definitions::{
-    Mute, OPTIONS_SINCE, ParameterKey, ParameterRow, PolicyKey, StoreBatches, VhostKey,
-    VhostLimits, VhostRow,
+    Mute, ParameterKey, ParameterRow, PolicyKey, StoreBatches, VhostKey, VhostLimits, VhostRow,
 };
 use crate::topology::object_limits::NewObjects;
 use crate::topology::{Topology, Vhost};
@@ -26,11 +24,7 @@ pub fn add(
     limits: VhostLimits,
 ) -> Result<Transaction, Refusal> {
     check_name("the vhost's name", name)?;
-    limits
-        .quotas
-        .check_version(topology.cluster_version())
-        .map_err(Refusal::Invalid)?;
-    let mut row = checked(topology, row.clone())?;
+    let mut row = checked(row.clone())?;
     row.generation = topology.new_generation();
     let value = row.encode();
     if topology.vhost(name).is_some() {
@@ -57,7 +51,7 @@ pub fn change(
     let vhost = find(topology, name)?;
     let mut row = vhost.row().clone();
     change(&mut row);
-    let value = checked(topology, row)?.encode();
+    let value = checked(row)?.encode();
     let key = VhostKey { name }.encode();
     Ok(Transaction {
         preconditions: vec![Precondition::Unchanged(key.clone(), vhost.version())],
@@ -71,16 +65,13 @@ fn find<'a>(topology: &'a Topology, name: &str) -> Result<&'a Vhost, Refusal> {
 }
 
 /// Validates a row, and normalises its tags.
-fn checked(topology: &Topology, row: VhostRow) -> Result<VhostRow, Refusal> {
+fn checked(row: VhostRow) -> Result<VhostRow, Refusal> {
     let tags = checked_tags(&row.tags)?;
     if row.description.len() > TEXT_BYTES_MAX {
         return Err(Refusal::Invalid("the description is too long".to_owned()));
     }
     let kind = &row.default_queue_type;
-    if kind == "stream" {
-        let upgraded = check_streams_since(topology.cluster_version());
-        upgraded.map_err(|error| Refusal::Invalid(error.text))?;
-    } else if !["", "classic", "quorum"].contains(&&**kind) {
+    if !["", "classic", "quorum", "stream"].contains(&&**kind) {
         let text = format!("default queue type '{kind}' is not supported");
         return Err(Refusal::Invalid(text));
     }
@@ -98,16 +89,12 @@ pub fn set_tracing(topology: &Topology, name: &str, is_on: bool) -> Result<Trans
 /// Switches a vhost's deletion protection on or off.
 ///
 /// # Errors
-/// If the vhost does not exist, or not all nodes support protection.
+/// If the vhost does not exist.
 pub fn set_protection(
     topology: &Topology,
     name: &str,
     is_on: bool,
 ) -> Result<Transaction, Refusal> {
-    if topology.cluster_version() < OPTIONS_SINCE {
-        let text = "vhosts cannot be protected until all nodes of the cluster have been upgraded";
-        return Err(Refusal::Invalid(text.to_owned()));
-    }
     switch(topology, ParameterKey::protection(name), is_on)
 }
 

@@ -156,7 +156,7 @@ pub struct Purge<'a> {
     pub kept: Runs<'a>,
 }
 
-/// Adds headers to a queued message. Needs cluster version 4.
+/// Adds headers to a queued message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Annotation<'a> {
     pub queue: QueueId,
@@ -252,7 +252,7 @@ pub enum Command<'a> {
     Backup(BackupCommand<'a>),
     /// A command for a stream, still encoded.
     Stream(&'a [u8]),
-    /// A command for an MQTT session, still encoded. Needs cluster version 4.
+    /// A command for an MQTT session, still encoded.
     Mqtt(&'a [u8]),
     /// Later commands are applied by the rules of this cluster version.
     Upgrade {

@@ -18,14 +18,6 @@ use crate::ids::{Holder, MessageId, QueueId, SessionId, Token};
 
 pub use super::queue::annotations::ANNOTATION_BYTES_MAX;
 
-/// The cluster version from which [`Input::List`] can request the contents of messages.
-pub const BROWSING_SINCE: u32 = 3;
-/// The cluster version from which a session can send [`Input::Pause`].
-pub const PAUSES_SINCE: u32 = 4;
-/// The cluster version from which [`Input::Discard`] can say that its messages were moved.
-pub const MOVES_SINCE: u32 = 4;
-/// The cluster version from which a session can send [`Verdict::Unsent`].
-pub const UNSENT_SINCE: u32 = 4;
 /// The cluster version from which a session can send [`Verdict::Withheld`] and
 /// [`Verdict::TooLarge`].
 pub const SET_ASIDE_SINCE: u32 = 6;
@@ -102,7 +94,7 @@ pub enum Verdict {
     /// The messages are redelivered. `failed` counts a failed delivery, as after `basic.reject`.
     Requeue { failed: bool },
     /// The client never got the messages, so they are requeued without a retry delay, and no
-    /// delivery is counted. It needs [`UNSENT_SINCE`].
+    /// delivery is counted.
     Unsent,
     /// Like `Unsent`, but the messages wait until this consumer has ended. Later ones pass them.
     Withheld,
@@ -147,7 +139,7 @@ pub struct Annotate {
 pub struct Recipient {
     pub kind: DestinationKind,
     pub name: Bytes,
-    /// Tells the bound queue from a later one of the same name. It needs cluster version 5.
+    /// Tells the bound queue from a later one of the same name.
     pub queue: Option<QueueId>,
     /// The version of the binding's row, which identifies its replay. It needs cluster version 6.
     pub binding: Option<Version>,
@@ -205,13 +197,12 @@ pub enum Input {
     },
     /// Delivers what a consumer's window allows, and then takes its message credit away. Answered
     /// by `Reply::Counts`, whose `ready` is 0 unless the window was too small, or by `NoQueue`.
-    /// Needs cluster version 4.
     Drain {
         queue: QueueId,
         holder: Holder,
         token: Token,
     },
-    /// It has no response, and needs cluster version 4.
+    /// It has no response.
     Annotate(Box<Annotate>),
     Settle(Settle),
     /// Answered by [`super::effect::Effect::Settled`] once all settles before it from this
@@ -244,7 +235,7 @@ pub enum Input {
         requester: SessionId,
         token: Token,
     },
-    /// Lists the largest and blocked groups. Answered by `Reply::Groups`. Needs cluster version 5.
+    /// Lists the largest and blocked groups. Answered by `Reply::Groups`.
     Groups(GroupQuery),
     /// Drops these messages if they are queued, without dead-lettering them. Answered like a purge.
     Discard {
@@ -255,8 +246,7 @@ pub enum Input {
         requester: SessionId,
         token: Token,
     },
-    /// Counts a queue's pending dead letters. Answered by `Reply::Pending`. Needs cluster version
-    /// 3.
+    /// Counts a queue's pending dead letters. Answered by `Reply::Pending`.
     CountPending {
         queue: QueueId,
         requester: SessionId,
@@ -264,13 +254,13 @@ pub enum Input {
     },
     /// Like `Count`, but counts only the consumers that can take a message now and whose priority
     /// is not negative. That excludes federation links. A limited backlog of blocked groups does
-    /// not count as ready. Needs cluster version 3.
+    /// not count as ready.
     CountDemand {
         queue: QueueId,
         requester: SessionId,
         token: Token,
     },
-    /// A query of a backup or restore. Answered by `Reply::Backup`. Needs cluster version 3.
+    /// A query of a backup or restore. Answered by `Reply::Backup`.
     Backup {
         query: Box<super::backup::Query>,
         requester: SessionId,
@@ -340,9 +330,9 @@ pub enum Input {
     /// A node's first input to a new leader, or to a leader that has declared it down (rule 7). It
     /// replaces the node's earlier claim.
     Claim(Claim),
-    /// A request about a stream. Answered by `Reply::Stream`. Needs cluster version 3.
+    /// A request about a stream. Answered by `Reply::Stream`.
     Stream(Box<StreamInput>),
-    /// A request to an MQTT store. Answered by `Reply::Mqtt`. Needs cluster version 4.
+    /// A request to an MQTT store. Answered by `Reply::Mqtt`.
     Mqtt(Box<MqttInput>),
 }
 

@@ -48,33 +48,33 @@ const CLAIM: u8 = 12;
 /// The tag of an input like `ATTACH`, followed by the consumer's timeout.
 const ATTACH_TIMED: u8 = 13;
 const RECALL: u8 = 14;
-/// The tag of `Input::List`. It needs a cluster version in which queues have options.
+/// The tag of `Input::List`.
 const LIST: u8 = 15;
-/// The tag of `Input::Discard`. It needs the same cluster version as `LIST`.
+/// The tag of `Input::Discard`.
 const DISCARD: u8 = 16;
-/// The tag of `Input::CountPending`. It needs cluster version 3.
+/// The tag of `Input::CountPending`.
 const COUNT_PENDING: u8 = 17;
-/// The tag of an `Input::List` that requests contents. It needs cluster version 3.
+/// The tag of an `Input::List` that requests contents.
 const BROWSE: u8 = 18;
-/// The tag of `Input::CountDemand`. It needs cluster version 3.
+/// The tag of `Input::CountDemand`.
 const COUNT_DEMAND: u8 = 19;
 const BACKUP: u8 = 20;
-/// The tag of `Input::Pause`. It needs cluster version 4.
+/// The tag of `Input::Pause`.
 const PAUSE: u8 = 21;
-/// The tag of an `Input::Discard` whose messages were moved. It needs cluster version 4.
+/// The tag of an `Input::Discard` whose messages were moved.
 const DISCARD_MOVED: u8 = 26;
-/// The tag of `Input::Stream` and of its reply. It needs cluster version 3.
+/// The tag of `Input::Stream` and of its reply.
 const STREAM: u8 = 27;
-/// The tag of `Input::Mqtt` and of its reply. It needs cluster version 4.
+/// The tag of `Input::Mqtt` and of its reply.
 const MQTT: u8 = 28;
-/// The tags of `Input::Drain` and `Input::Annotate`. They need cluster version 4.
+/// The tags of `Input::Drain` and `Input::Annotate`.
 const DRAIN: u8 = 29;
 const ANNOTATE: u8 = 30;
-/// The tag of an `Input::Recall` with the bound queue's id. It needs cluster version 5.
+/// The tag of an `Input::Recall` with the bound queue's id.
 const RECALL_TO_QUEUE: u8 = 31;
 /// The tag of an `Input::Recall` with the binding's version. It needs cluster version 6.
 const RECALL_TO_BINDING: u8 = 47;
-/// The tag of `Input::Groups` and of its reply. It needs cluster version 5.
+/// The tag of `Input::Groups` and of its reply.
 const GROUPS: u8 = 40;
 
 /// Appends an input for a leader on another node.

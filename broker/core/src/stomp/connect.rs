@@ -183,7 +183,7 @@ pub(super) fn entry_error(vhost: &str, refusal: EntryError) -> Error {
         EntryRefusal::NoVhost | EntryRefusal::NotAllowed => {
             format!("Virtual host '{}' access denied", shown(vhost.as_bytes()))
         }
-        EntryRefusal::Limit | EntryRefusal::NotUpgraded => refusal.error.text,
+        EntryRefusal::Limit => refusal.error.text,
     };
     Error::new("Bad CONNECT", detail)
 }

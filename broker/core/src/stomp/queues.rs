@@ -21,9 +21,6 @@ use crate::operations::{Answer, Operation};
 
 /// The prefix of the queues of subscriptions to topics and exchanges.
 const PREFIX: &str = "stomp-subscription";
-/// The first cluster version that limits named queues. An older node declares such a queue without
-/// the limits, and would refuse its subscribers because the arguments differ.
-pub(super) const NAMED_LIMITS_SINCE: u32 = 5;
 
 /// The headers that make a subscription durable.
 const DURABLE: [&str; 2] = ["durable", "persistent"];
@@ -138,10 +135,7 @@ impl StompSession {
         if vhost.exchange(exchange).is_none() {
             return Err(Exception::no_such("exchange", exchange, vhost.name()).into());
         }
-        if !queue.name.is_empty()
-            && cx.env.topology.cluster_version() >= NAMED_LIMITS_SINCE
-            && (queue.exclusive || !queue.durable)
-        {
+        if !queue.name.is_empty() && (queue.exclusive || !queue.durable) {
             // Any later subscription to the same name may acknowledge its messages.
             queue.arguments = in_memory(queue.arguments, true, &self.options);
         }

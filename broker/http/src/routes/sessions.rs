@@ -10,7 +10,7 @@ use bytes::Bytes;
 use warren_backends::sealed::Credentials;
 use warren_broker_core::auth::Login;
 use warren_broker_core::auth::identity::{Identity, Privilege};
-use warren_broker_core::definitions::{EXTERNAL_SESSIONS_SINCE, WEB_SESSIONS_SINCE, WebSessionRow};
+use warren_broker_core::definitions::WebSessionRow;
 use warren_broker_core::operations::Refusal;
 use warren_cluster_core::ids::Time;
 use warren_cluster_core::rows::{Precondition, Transaction, Version, Write};
@@ -116,12 +116,6 @@ fn row(
 
 /// Stores a session, and responds with its cookie.
 pub(super) async fn open(call: &Call, identity: &Identity, credentials: &Credentials) -> Answer {
-    let since = identity
-        .external()
-        .map_or(WEB_SESSIONS_SINCE, |_| EXTERNAL_SESSIONS_SINCE);
-    if call.topology().cluster_version() < since {
-        return Err(not_stored("not all nodes have been upgraded"));
-    }
     let (token, seconds) = (random_token(), lifetime_ms(call) / 1000);
     let session = row(call, identity, (credentials, token.as_bytes()), call.now());
     let digest = browser::digest(token.as_bytes());

@@ -7,7 +7,7 @@ use axum::http::header;
 use warren_backends::sealed::Credentials;
 use warren_backends::{Failure, SignOn, Tokens};
 use warren_broker_core::auth::identity::{Identity, Privilege};
-use warren_broker_core::definitions::{EXTERNAL_SESSIONS_SINCE, WebSessionRow};
+use warren_broker_core::definitions::WebSessionRow;
 use warren_cluster::warn_throttled;
 use warren_config::auth::Backend;
 use warren_runtime::audit::{self, Event};
@@ -114,8 +114,6 @@ fn problem(call: &Call, sign_on: &SignOn, is_fresh: bool) -> Option<&'static str
         Some("http_dispatch.auth_backends does not list oauth2")
     } else if !is_fresh {
         Some("this node cannot reach a majority of the cluster")
-    } else if call.topology().cluster_version() < EXTERNAL_SESSIONS_SINCE {
-        Some("not all nodes have been upgraded")
     } else if !sign_on.is_provider_up() {
         Some("this node's check of the identity provider has failed")
     } else {

@@ -150,7 +150,7 @@ async fn secret(call: &Call, fields: &Fields) -> Result<Secret, Error> {
         (None, Some(hash)) => {
             let algorithm = fields.text("hashing_algorithm")?;
             let algorithm = algorithm.filter(|name| !name.is_empty());
-            Ok(Secret::hashed(&call.topology(), algorithm, hash)?)
+            Ok(Secret::hashed(algorithm, hash)?)
         }
     }
 }

@@ -101,7 +101,7 @@ impl Setup {
                 Err(error) if step == Step::Lock => self.lock_refused(error, cx)?,
                 Ok(Event::Declared(queue)) => self.found(step, queue, (facts, journal), cx)?,
                 Ok(_) => {}
-                Err(error) => self.refused(step, error, (facts, journal), cx)?,
+                Err(error) => self.refused(step, error, (facts, journal))?,
             }
         }
         Ok(true)
@@ -274,14 +274,13 @@ impl Setup {
         step: Step,
         error: Error,
         (facts, journal): (&Facts, &Journal),
-        cx: &Context<'_>,
     ) -> Result<(), Error> {
         let is_server_named = journal.state.queue.is_some() && is_generated(&self.queue);
         // A queue that was ready once may hold messages, so the link never gives it up.
         let may_fall_back = self.backlog.is_none()
             && journal.state.source_cluster.is_none()
             && (facts.job.shovel().is_some() && journal.state.queue.is_some())
-            && (!is_server_named && Journal::is_durable(cx.topology));
+            && !is_server_named;
         let next: &[Step] = match (step, error.channel_code()) {
             // A user who may only read has no permission for a passive declare.
             (Step::FindExchange | Step::FindQueue, Some(Error::ACCESS_REFUSED)) => &[],

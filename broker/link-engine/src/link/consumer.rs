@@ -187,14 +187,11 @@ impl Link {
 
     /// Whether a move to another node would lose messages, return them or repeat the count.
     #[must_use]
-    pub fn prefers_to_stay(&self, is_state_durable: bool) -> bool {
+    pub fn prefers_to_stay(&self) -> bool {
         let has_own_count = self.limit.is_some() || self.complete_at.is_some();
         // RabbitMQ up to 4.2 counts every return towards the delivery limit.
         let has_messages = !self.window.is_empty() || self.has_unread_message();
         let holds_messages = self.state == State::Blocked && has_messages;
-        self.has_auto_delete_source()
-            || has_own_count
-            || holds_messages
-            || (self.cursor.is_some() && !is_state_durable)
+        self.has_auto_delete_source() || has_own_count || holds_messages
     }
 }

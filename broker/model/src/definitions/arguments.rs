@@ -7,18 +7,13 @@
 use warren_protocol::ReplyCode;
 use warren_protocol::table::{FieldTable, FieldValue};
 
-use super::grouping::{ARGUMENTS, GROUPS_SINCE, Grouping};
-use super::{
-    ExchangeKind, MIGRATION_SINCE, OPTIONS_SINCE, OwnQueue, QueueKind, STREAMS_SINCE,
-    deduplication, delayed_type, exchange,
-};
+use super::grouping::{ARGUMENTS, Grouping};
+use super::{ExchangeKind, QueueKind, deduplication, delayed_type, exchange};
 use crate::definitions::DeclareQueue;
 use crate::exception::{Exception, resource};
 
 /// The longest TTL or expiry that RabbitMQ accepts: ten years.
 pub(crate) const EXPIRY_MS_MAX: i64 = 10 * 365 * 86_400 * 1000;
-/// The cluster version from which all nodes apply a float as a delivery limit or consumer timeout.
-const FLOATS_SINCE: u32 = 4;
 const PRIORITY_MAX: i64 = 255;
 /// The maximum number of header values that a queue remembers for deduplication.
 pub(super) const CACHE_SIZE_MAX: i64 = 100_000;
@@ -47,8 +42,6 @@ pub(super) struct Rule {
     check: fn(&FieldValue, &FieldTable) -> Checked,
     /// False if a declaration with this argument is refused as not implemented.
     is_supported: bool,
-    /// The first cluster version that supports the argument.
-    since: u32,
     /// Other queue types ignore the argument instead of refusing it, as some RabbitMQ version from
     /// 3.8 to 4.2 does. This is never set for a limit or a guarantee.
     is_tolerated: bool,
@@ -89,43 +82,45 @@ const STREAM: Types = Types {
 
 /// The queue arguments, in the order in which RabbitMQ checks them.
 pub(super) const RULES: &[Rule] = &[
-    Rule::enforced("x-expires", BOTH, expires),
-    Rule::enforced("x-message-ttl", BOTH, expiry),
-    Rule::enforced("x-dead-letter-exchange", BOTH, text),
-    Rule::enforced("x-dead-letter-routing-key", BOTH, dead_letter_key),
-    Rule::enforced("x-dead-letter-strategy", QUORUM, dead_letter_strategy),
-    Rule::enforced("x-max-length", BOTH, not_negative),
-    Rule::enforced("x-max-length-bytes", ALL, not_negative),
+    Rule::accepted("x-expires", BOTH, expires),
+    Rule::accepted("x-message-ttl", BOTH, expiry),
+    Rule::accepted("x-dead-letter-exchange", BOTH, text),
+    Rule::accepted("x-dead-letter-routing-key", BOTH, dead_letter_key),
+    Rule::accepted("x-dead-letter-strategy", QUORUM, dead_letter_strategy),
+    Rule::accepted("x-max-length", BOTH, not_negative),
+    Rule::accepted("x-max-length-bytes", ALL, not_negative),
     Rule::accepted("x-max-in-memory-length", QUORUM, not_negative).tolerated(),
     Rule::accepted("x-max-in-memory-bytes", QUORUM, not_negative).tolerated(),
-    Rule::enforced("x-max-priority", CLASSIC, max_priority),
-    Rule::enforced("x-overflow", BOTH, overflow),
+    Rule::accepted("x-max-priority", CLASSIC, max_priority),
+    Rule::accepted("x-overflow", BOTH, overflow),
     Rule::accepted("x-queue-mode", CLASSIC, anything),
     Rule::accepted("x-queue-version", CLASSIC, queue_version),
-    Rule::enforced("x-single-active-consumer", BOTH, boolean),
+    Rule::accepted("x-single-active-consumer", BOTH, boolean),
     Rule::accepted(QUEUE_TYPE, ALL, queue_type),
     Rule::accepted("x-quorum-initial-group-size", QUORUM, positive).tolerated(),
-    Rule::enforced("x-max-age", STREAM, max_age),
+    Rule::accepted("x-max-age", STREAM, max_age),
     Rule::accepted("x-stream-max-segment-size-bytes", STREAM, segment_size),
     Rule::accepted(FILTER_SIZE, STREAM, filter_size).tolerated(),
     Rule::accepted("x-initial-cluster-size", STREAM, positive),
-    Rule::enforced("x-queue-leader-locator", ALL, leader_locator),
-    Rule::enforced(DELIVERY_LIMIT, QUORUM, integer_or_digits),
-    Rule::enforced(CONSUMER_TIMEOUT, ALL, consumer_timeout),
+    Rule::accepted("x-queue-leader-locator", ALL, leader_locator),
+    Rule::accepted(DELIVERY_LIMIT, QUORUM, integer_or_digits),
+    Rule::accepted(CONSUMER_TIMEOUT, ALL, consumer_timeout),
     Rule::accepted("x-consumer-disconnected-timeout", QUORUM, not_negative).tolerated(),
-    Rule::enforced("x-delayed-retry-type", QUORUM, retry_type).tolerated(),
-    Rule::enforced("x-delayed-retry-min", QUORUM, not_negative).tolerated(),
-    Rule::enforced("x-delayed-retry-max", QUORUM, not_negative).tolerated(),
+    Rule::accepted("x-delayed-retry-type", QUORUM, retry_type).tolerated(),
+    Rule::accepted("x-delayed-retry-min", QUORUM, not_negative).tolerated(),
+    Rule::accepted("x-delayed-retry-max", QUORUM, not_negative).tolerated(),
     Rule::refused("x-member-placement-tag", QUORUM, not_empty).tolerated(),
     // The arguments of RabbitMQ's message deduplication plugin.
-    Rule::enforced("x-message-deduplication", BOTH, boolean),
-    Rule::enforced("x-deduplication-header", BOTH, not_empty),
-    Rule::enforced("x-cache-size", BOTH, cache_size),
-    Rule::enforced("x-cache-ttl", BOTH, expiry),
-    Rule::enforced(super::shard_choice::PLACEMENT_GROUP, ALL, not_empty),
-    Rule::of_groups(ARGUMENTS.source, |_, all| grouping(ARGUMENTS.source, all)),
-    Rule::of_groups(ARGUMENTS.mode, |_, all| grouping(ARGUMENTS.mode, all)),
-    Rule::of_groups(ARGUMENTS.batch_size, |_, all| {
+    Rule::accepted("x-message-deduplication", BOTH, boolean),
+    Rule::accepted("x-deduplication-header", BOTH, not_empty),
+    Rule::accepted("x-cache-size", BOTH, cache_size),
+    Rule::accepted("x-cache-ttl", BOTH, expiry),
+    Rule::accepted(super::shard_choice::PLACEMENT_GROUP, ALL, not_empty),
+    Rule::accepted(ARGUMENTS.source, BOTH, |_, all| {
+        grouping(ARGUMENTS.source, all)
+    }),
+    Rule::accepted(ARGUMENTS.mode, BOTH, |_, all| grouping(ARGUMENTS.mode, all)),
+    Rule::accepted(ARGUMENTS.batch_size, BOTH, |_, all| {
         grouping(ARGUMENTS.batch_size, all)
     }),
 ];
@@ -156,18 +151,7 @@ impl Rule {
         }
     }
 
-    /// An argument that the queue's shard enforces.
-    const fn enforced(
-        key: &'static str,
-        types: Types,
-        check: fn(&FieldValue, &FieldTable) -> Checked,
-    ) -> Self {
-        Self {
-            since: OPTIONS_SINCE,
-            ..Self::accepted(key, types, check)
-        }
-    }
-
+    /// An argument that Warren enforces, or that would change nothing.
     const fn accepted(
         key: &'static str,
         types: Types,
@@ -178,15 +162,7 @@ impl Rule {
             types,
             check,
             is_supported: true,
-            since: 0,
             is_tolerated: false,
-        }
-    }
-
-    const fn of_groups(key: &'static str, check: fn(&FieldValue, &FieldTable) -> Checked) -> Self {
-        Self {
-            since: GROUPS_SINCE,
-            ..Self::accepted(key, BOTH, check)
         }
     }
 
@@ -209,13 +185,11 @@ impl Rule {
 /// Validates the declaration of a new queue, and returns the queue's type.
 ///
 /// # Errors
-/// 406 for values, keys and properties that RabbitMQ refuses. 540 for a feature that Warren lacks,
-/// or that `cluster_version` does not support yet.
+/// 406 for values, keys and properties that RabbitMQ refuses. 540 for a feature that Warren lacks.
 pub fn check_queue(
     vhost: &str,
     default: QueueKind,
     wanted: &DeclareQueue,
-    cluster_version: u32,
 ) -> Result<QueueKind, Exception> {
     let name = resource("queue", &wanted.name, vhost);
     let given = || {
@@ -234,9 +208,6 @@ pub fn check_queue(
         .filter(|(rule, _)| rule.key == QUEUE_TYPE)
         .try_for_each(check)?;
     let kind = queue_kind(default, wanted);
-    if kind == QueueKind::Stream {
-        check_streams_since(cluster_version)?;
-    }
     given()
         .filter(|(rule, _)| rule.is_known_to(kind))
         .try_for_each(check)?;
@@ -255,38 +226,7 @@ pub fn check_queue(
     let unsupported = given().filter(|(rule, _)| !rule.is_supported);
     let named = unsupported.map(|(rule, _)| format!("'{}'", rule.key));
     check_none_unsupported(&named.collect::<Vec<_>>())?;
-    // Every cluster version supports a feature that is switched off or has its default value.
-    let is_default =
-        |value: &FieldValue| value.as_bool() == Some(false) || value.as_str() == Some("drop-head");
-    let mut in_effect = given().filter(|(_, value)| !is_default(value));
-    if let Some((rule, _)) = in_effect.find(|(rule, _)| rule.since > cluster_version) {
-        check_since(rule.key, rule.since, cluster_version)?;
-    }
-    for key in [DELIVERY_LIMIT, CONSUMER_TIMEOUT] {
-        // A string or a float needs a newer cluster version, because an older node would apply the
-        // default instead.
-        let since = match wanted.arguments.get(key) {
-            Some(FieldValue::LongStr(_)) => MIGRATION_SINCE,
-            Some(FieldValue::Float(_) | FieldValue::Double(_)) => FLOATS_SINCE,
-            _ => 0,
-        };
-        check_since(key, since, cluster_version)?;
-    }
     Ok(kind)
-}
-
-/// Checks that the cluster version supports the argument `key`, which was added in `since`.
-///
-/// # Errors
-/// 540 if `cluster_version` is older.
-pub fn check_since(key: &str, since: u32, cluster_version: u32) -> Result<(), Exception> {
-    if cluster_version >= since {
-        return Ok(());
-    }
-    let text = format!(
-        "argument '{key}' is not supported until all nodes of the cluster have been upgraded"
-    );
-    Err(Exception::new(ReplyCode::NotImplemented, text))
 }
 
 /// Returns 540 if there are unsupported arguments. The error names all of them, so that the user
@@ -315,19 +255,6 @@ pub fn queue_kind(default: QueueKind, wanted: &DeclareQueue) -> QueueKind {
         None if wanted.durable && !wanted.exclusive && !wanted.auto_delete => default,
         _ => QueueKind::Classic,
     }
-}
-
-/// Checks that the cluster version supports streams.
-///
-/// # Errors
-/// 540 if it does not.
-pub fn check_streams_since(cluster_version: u32) -> Result<(), Exception> {
-    if cluster_version >= STREAMS_SINCE {
-        return Ok(());
-    }
-    let text =
-        "queue type 'stream' is not supported until all nodes of the cluster have been upgraded";
-    Err(Exception::new(ReplyCode::NotImplemented, text))
 }
 
 /// Checks that a queue of the declared type may be server-named.
@@ -386,12 +313,11 @@ pub fn take_name_prefix(
 ///
 /// # Errors
 /// 406 for an invalid argument, such as an alternate exchange that is not a long string, or a
-/// delayed exchange without a routing type. 540 if `cluster_version` does not support the type.
+/// delayed exchange without a routing type.
 pub fn check_exchange(
     vhost: &str,
     name: &[u8],
     (kind, arguments): (ExchangeKind, &FieldTable),
-    cluster_version: u32,
 ) -> Result<(), Exception> {
     match kind {
         ExchangeKind::Delayed => check_delayed(arguments)?,
@@ -401,40 +327,18 @@ pub fn check_exchange(
         }
         _ => {}
     }
-    let since = match kind {
-        ExchangeKind::FederationUpstream => super::links::LINKS_SINCE,
-        _ => OPTIONS_SINCE,
-    };
-    if !kind.is_in_first_version() && cluster_version < since {
-        let kind = kind.name();
-        let text = format!(
-            "exchange type '{kind}' is not supported until all nodes of the cluster have been \
-             upgraded"
-        );
-        return Err(Exception::new(ReplyCode::NotImplemented, text));
-    }
     if kind == ExchangeKind::Deduplicating {
         check_deduplication(arguments)?;
     }
     let deduplicates = arguments.get("x-message-deduplication");
     let deduplicates = deduplicates.and_then(FieldValue::as_bool) == Some(true);
     if deduplicates {
-        check_since("x-message-deduplication", OPTIONS_SINCE, cluster_version)?;
         check_deduplication(arguments)?;
         if kind.own_queue().is_some() {
             let kind = kind.name();
             let text = format!("an exchange of type '{kind}' cannot have x-message-deduplication");
             return Err(Exception::precondition(text));
         }
-    }
-    let longest = OwnQueue::EXCHANGE_BYTES_MAX;
-    let has_queue = deduplicates || kind.own_queue().is_some();
-    if has_queue && name.len() > longest && cluster_version < MIGRATION_SINCE {
-        let text = format!(
-            "the name of this kind of exchange is limited to {longest} bytes until all nodes of \
-             the cluster have been upgraded"
-        );
-        return Err(Exception::precondition(text));
     }
     match arguments.get(ALTERNATE_EXCHANGE) {
         None | Some(FieldValue::LongStr(_)) => Ok(()),
@@ -777,9 +681,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn float_is_a_delivery_limit_or_consumer_timeout_once_all_nodes_apply_it() {
+    fn float_is_a_delivery_limit_or_consumer_timeout() {
         for key in [DELIVERY_LIMIT, CONSUMER_TIMEOUT] {
-            let accepts = |number, version| {
+            let accepts = |number| {
                 let wanted = DeclareQueue {
                     name: b"q".to_vec(),
                     passive: false,
@@ -788,10 +692,10 @@ mod tests {
                     auto_delete: false,
                     arguments: FieldTable::new().with(key, FieldValue::Double(number)),
                 };
-                check_queue("/", QueueKind::Quorum, &wanted, version).is_ok()
+                check_queue("/", QueueKind::Quorum, &wanted).is_ok()
             };
-            assert!(accepts(20.0, FLOATS_SINCE) && !accepts(20.0, FLOATS_SINCE - 1));
-            assert!(!accepts(f64::NAN, FLOATS_SINCE));
+            assert!(accepts(20.0));
+            assert!(!accepts(f64::NAN));
         }
         assert_eq!(lenient_integer(&FieldValue::Float(20.5)), Some(20));
     }

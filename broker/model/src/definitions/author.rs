@@ -10,9 +10,6 @@ use warren_cluster_core::rows::{Change, RowKey, Transaction, Version, Write};
 use super::kind;
 use super::limits::NAME_BYTES_MAX;
 
-/// Older nodes report this kind of row as unreadable among local definitions.
-pub const AUTHORS_SINCE: u32 = 5;
-
 /// The user who has made the changes with the versions in a range.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Author<'a> {

@@ -311,12 +311,6 @@ impl ExchangeKind {
             .find(|kind| kind.name().as_bytes() == name)
     }
 
-    /// Whether cluster version 1 supports this type.
-    #[must_use]
-    pub fn is_in_first_version(self) -> bool {
-        self.code() < 5
-    }
-
     fn from_code(code: u8) -> Option<Self> {
         Self::ALL.into_iter().find(|kind| kind.code() == code)
     }

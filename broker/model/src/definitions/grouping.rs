@@ -2,8 +2,6 @@
 
 use warren_protocol::table::{FieldTable, FieldValue};
 
-/// The cluster version from which a queue can have groups.
-pub const GROUPS_SINCE: u32 = 5;
 const HEADER_BYTES_MAX: usize = 200;
 
 /// The names of the three settings.
@@ -180,8 +178,8 @@ mod tests {
     use crate::definitions::{ApplyTo, DeclareQueue, PolicyKind, PolicyRow, QueueKind};
 
     #[test]
-    fn arguments_need_a_source_a_queue_and_an_upgraded_cluster() {
-        let accepts = |arguments, kind, version| {
+    fn arguments_need_a_source_and_a_queue() {
+        let accepts = |arguments, kind| {
             let wanted = DeclareQueue {
                 name: b"q".to_vec(),
                 passive: false,
@@ -190,12 +188,11 @@ mod tests {
                 auto_delete: false,
                 arguments,
             };
-            check_queue("/", kind, &wanted, version).is_ok()
+            check_queue("/", kind, &wanted).is_ok()
         };
         let valid = || FieldTable::new().with("x-group-by", "group-id");
-        assert!(accepts(valid(), QueueKind::Quorum, GROUPS_SINCE));
-        assert!(!accepts(valid(), QueueKind::Quorum, GROUPS_SINCE - 1));
-        assert!(!accepts(valid(), QueueKind::Stream, GROUPS_SINCE));
+        assert!(accepts(valid(), QueueKind::Quorum));
+        assert!(!accepts(valid(), QueueKind::Stream));
         for wrong in [
             FieldTable::new().with("x-group-mode", "fair"),
             FieldTable::new().with("x-group-by", "header:"),
@@ -204,7 +201,7 @@ mod tests {
                 .with("x-group-mode", "fair")
                 .with("x-group-batch-size", 2),
         ] {
-            assert!(!accepts(wrong, QueueKind::Classic, GROUPS_SINCE));
+            assert!(!accepts(wrong, QueueKind::Classic));
         }
     }
 
@@ -228,7 +225,7 @@ mod tests {
                 apply_to,
                 ..PolicyRow::default()
             };
-            check_policy(&policy, PolicyKind::User, GROUPS_SINCE).is_ok()
+            check_policy(&policy, PolicyKind::User).is_ok()
         };
         let ordered = || FieldTable::new().with("group-by", "routing-key");
         let holding = || ordered().with(HOLD_UNTIL, "eta");

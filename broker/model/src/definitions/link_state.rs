@@ -20,7 +20,8 @@ const FORWARDED: u8 = 2;
 const RESTORED: u8 = 4;
 const HAS_READ_STREAM: u8 = 8;
 
-/// The cluster version from which links store their state.
+/// The cluster version from which links store their state. The command line checks it, because it
+/// can manage older clusters.
 pub const LINK_STATE_SINCE: u32 = 4;
 
 /// The key of a link's stored state. The id depends only on names, so it is the same after a

@@ -46,7 +46,7 @@ mod user;
 mod vhost;
 mod web_session;
 
-pub use author::{AUTHORS_SINCE, Author};
+pub use author::Author;
 pub use batching::StoreBatches;
 pub use batching::TRANSACTION_BYTES_MAX;
 pub(crate) use batching::TransactionBatcher;
@@ -70,14 +70,14 @@ pub use permission::{PermissionKey, PermissionRow, TopicPermissionKey, TopicPerm
 pub use policy::{ApplyTo, PolicyKey, PolicyKind, PolicyRow};
 pub use queue::{Owner, QueueKey, QueueKind, QueueRow};
 pub use queue_options::{
-    DEFAULT_LIMITS, DeadLetterTarget, Deduplication, DelayedRetry, LOSSLESS_SINCE, MIGRATION_SINCE,
-    OPTIONS_SINCE, Overflow, QueueOptions, Retention, STREAMS_SINCE,
+    DEFAULT_LIMITS, DeadLetterTarget, Deduplication, DelayedRetry, LOSSLESS_SINCE, Overflow,
+    QueueOptions, Retention,
 };
-pub use quota::{DefaultQuotas, QUOTAS_SINCE, Quota, Quotas};
+pub use quota::{DefaultQuotas, Quota, Quotas};
 pub use tombstone::Tombstone;
-pub use user::{ARGON_SINCE, GENERATIONS_SINCE, HashingAlgorithm, UserKey, UserLimits, UserRow};
+pub use user::{GENERATIONS_SINCE, HashingAlgorithm, UserKey, UserLimits, UserRow};
 pub use vhost::{VhostKey, VhostLimits, VhostRow};
-pub use web_session::{EXTERNAL_SESSIONS_SINCE, WEB_SESSIONS_SINCE, WebSessionRow};
+pub use web_session::WebSessionRow;
 
 /// Kinds of rows. Numbers are never reused.
 pub mod kind {

@@ -11,15 +11,9 @@ use warren_protocol::{Properties, Value};
 
 use crate::splitmix::mix;
 
-/// The cluster version from which all nodes know MQTT's stores.
-pub const MQTT_SINCE: u32 = 4;
 /// The cluster version from which stores restore wills, forward restored retained messages, and
-/// cancel the will of an offline session.
+/// cancel the will of an offline session. It applies to older log entries and to the command line.
 pub const WILL_CONTROL_SINCE: u32 = 5;
-/// The cluster version from which stores list and evict sessions, and all nodes enforce bans.
-pub const DEVICES_SINCE: u32 = 5;
-/// The cluster version from which all nodes know [`StoreLayout::Wide`].
-pub const WIDE_LAYOUT_SINCE: u32 = 5;
 
 /// The longest client id that fits into the name of its session's queue.
 pub const CLIENT_ID_BYTES_MAX: usize = NAME_BYTES_MAX - SESSION_PREFIX.len() - SESSION_SUFFIX.len();
@@ -49,7 +43,7 @@ const DIGITS: &[u8; 16] = b"0123456789abcdef";
 /// The number of a vhost's session stores (decision 0173).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StoreLayout {
-    /// The layout of a vhost that had stores or session queues before [`WIDE_LAYOUT_SINCE`].
+    /// The layout of a vhost that had stores or session queues before version 0.5.0.
     Narrow = 16,
     /// One store per shard of a cluster with the default settings.
     Wide = 64,

@@ -20,8 +20,6 @@ use regex_automata::util::syntax;
 use self::cost::Estimate;
 use super::limits::{PATTERN_COST_MAX, STORED_PATTERN_COST_MAX, TEXT_BYTES_MAX};
 
-/// The cluster version from which all nodes have the tables for Unicode classes and case folding.
-const UNICODE_SINCE: u32 = 3;
 /// The pattern that matches everything, which most permissions use.
 const ANYTHING: &str = ".*";
 /// The maximum size of one automaton. A backtracking expression can have many automata.
@@ -40,13 +38,7 @@ pub struct Pattern {
     /// Whether to save memory at the expense of matching speed.
     is_compact: bool,
     estimate: OnceLock<Estimate>,
-    compiled: OnceLock<Option<Compiled>>,
-}
-
-#[derive(Debug)]
-struct Compiled {
-    expression: Expression,
-    is_unicode: bool,
+    compiled: OnceLock<Option<Expression>>,
 }
 
 #[derive(Debug)]
@@ -70,18 +62,13 @@ pub enum PatternError {
         PATTERN_COST_MAX >> 20
     )]
     TooComplex,
-    #[error(
-        "Unicode classes and case-insensitive Unicode matching are not supported until all nodes \
-         of the cluster have been upgraded"
-    )]
-    NeedsUpgrade,
 }
 
 impl Pattern {
     /// Whether `source` is a regular expression within the limits.
     #[must_use]
     pub fn is_valid(source: &str) -> bool {
-        Self::new(source).check(UNICODE_SINCE).is_ok()
+        Self::new(source).check().is_ok()
     }
 
     #[must_use]
@@ -108,10 +95,7 @@ impl Pattern {
     pub(crate) fn of_topics(source: &str) -> Self {
         let mut pattern = Self::new(source);
         if let Some(prefix) = literal_prefix(source) {
-            pattern.compiled = OnceLock::from(Some(Compiled {
-                expression: Expression::Prefix(prefix),
-                is_unicode: false,
-            }));
+            pattern.compiled = OnceLock::from(Some(Expression::Prefix(prefix)));
         }
         pattern
     }
@@ -130,21 +114,14 @@ impl Pattern {
         Ok(())
     }
 
-    /// Checks a pattern that is about to be stored in a cluster of this version.
-    pub fn check(&self, cluster_version: u32) -> Result<(), PatternError> {
+    /// Checks a pattern that is about to be stored.
+    pub fn check(&self) -> Result<(), PatternError> {
         if self.quick(b"").is_some() {
             return Ok(());
         }
         self.check_limits()?;
-        let source = &*self.source;
-        let invalid = || PatternError::Invalid(source.to_owned());
-        let compiled = self.compiled().ok_or_else(invalid)?;
-        let needs_tables = (compiled.is_unicode || cost::has_flag(source, 'u'))
-            && (cost::count_escapes(source, "pP") > 0 || cost::has_flag(source, 'i'));
-        if needs_tables && cluster_version < UNICODE_SINCE {
-            return Err(PatternError::NeedsUpgrade);
-        }
-        Ok(())
+        let invalid = || PatternError::Invalid(self.source.to_string());
+        self.compiled().map(drop).ok_or_else(invalid)
     }
 
     /// The estimated size of the compiled pattern, in bytes.
@@ -175,12 +152,11 @@ impl Pattern {
     #[must_use]
     #[inline]
     pub fn try_matches(&self, name: &[u8]) -> Option<bool> {
-        self.quick(name)
-            .or_else(|| match &self.compiled()?.expression {
-                Expression::Prefix(prefix) => Some(name.starts_with(prefix)),
-                Expression::Plain(regex) => Some(regex.is_match(name)),
-                Expression::Backtracking(regex) => regex.is_match(name).ok(),
-            })
+        self.quick(name).or_else(|| match self.compiled()? {
+            Expression::Prefix(prefix) => Some(name.starts_with(prefix)),
+            Expression::Plain(regex) => Some(regex.is_match(name)),
+            Expression::Backtracking(regex) => regex.is_match(name).ok(),
+        })
     }
 
     /// Whether a name matches, if the pattern is simple enough to need no compilation.
@@ -197,13 +173,13 @@ impl Pattern {
         *get_or_compute(&self.estimate, || Estimate::of(&self.source))
     }
 
-    fn compiled(&self) -> Option<&Compiled> {
+    fn compiled(&self) -> Option<&Expression> {
         get_or_compute(&self.compiled, || self.compile()).as_ref()
     }
 
     /// Tries bytes first, like Erlang's `re` without the option `unicode`. A pattern that is not
     /// valid for bytes, such as a class with non-ASCII letters, is compiled for Unicode.
-    fn compile(&self) -> Option<Compiled> {
+    fn compile(&self) -> Option<Expression> {
         if self.is_disabled() {
             return None;
         }
@@ -212,12 +188,9 @@ impl Pattern {
             false => &[false],
         };
         [Self::plain, Self::backtracking].iter().find_map(|engine| {
-            modes.iter().find_map(|&is_unicode| {
-                Some(Compiled {
-                    expression: engine(self, is_unicode)?,
-                    is_unicode,
-                })
-            })
+            modes
+                .iter()
+                .find_map(|&is_unicode| engine(self, is_unicode))
         })
     }
 

@@ -7,10 +7,8 @@ use warren_cluster_core::machine::ReadReplicas;
 use warren_protocol::table::{FieldTable, FieldValue};
 
 use super::arguments::{CACHE_SIZE_MAX, EXPIRY_MS_MAX, LOCATORS, erlang_value, is_max_age};
-use super::grouping::{self, GROUPS_SINCE, GroupMode, GroupSource, Grouping, POLICY_KEYS};
-use super::{
-    ApplyTo, MIGRATION_SINCE, Pattern, PolicyKind, PolicyRow, QueueKind, STREAMS_SINCE, links,
-};
+use super::grouping::{self, GroupMode, GroupSource, Grouping, POLICY_KEYS};
+use super::{ApplyTo, Pattern, PolicyKind, PolicyRow, QueueKind, links};
 
 /// A key of a policy's definition, and its validation.
 struct Setting {
@@ -21,8 +19,6 @@ struct Setting {
     /// The words that complete the error text "… is not a valid".
     kind: &'static str,
     support: Support,
-    /// The cluster version from which the key can be set.
-    since: u32,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -172,14 +168,8 @@ const SETTINGS: &[Setting] = &[
         support: Support::Accepted,
         ..Setting::both("target-group-size", not_negative, "target group size")
     },
-    Setting {
-        since: MIGRATION_SINCE,
-        ..Setting::both(COUNTS_NACK, |it| it.as_bool().is_some(), "boolean")
-    },
-    Setting {
-        since: STREAMS_SINCE,
-        ..Setting::user("max-age", is_max_age, "max age")
-    },
+    Setting::both(COUNTS_NACK, |it| it.as_bool().is_some(), "boolean"),
+    Setting::user("max-age", is_max_age, "max age"),
     Setting::user(
         "stream-max-segment-size-bytes",
         not_negative,
@@ -200,33 +190,30 @@ const SETTINGS: &[Setting] = &[
     Setting::user("ha-sync-batch-size", positive, "batch size").without_effect(),
     Setting::user("ha-promote-on-shutdown", ha_promotion, "promotion rule").without_effect(),
     Setting::user("ha-promote-on-failure", ha_promotion, "promotion rule").without_effect(),
-    Setting::federation(links::POLICY_UPSTREAM, text, "upstream name"),
-    Setting::federation(links::POLICY_UPSTREAM_SET, text, "upstream set name"),
-    Setting::federation(links::POLICY_UPSTREAM_PATTERN, pattern, "upstream pattern"),
-    Setting::groups(
+    Setting::user(links::POLICY_UPSTREAM, text, "upstream name"),
+    Setting::user(links::POLICY_UPSTREAM_SET, text, "upstream set name"),
+    Setting::user(links::POLICY_UPSTREAM_PATTERN, pattern, "upstream pattern"),
+    Setting::user(
         POLICY_KEYS.source,
         |it| GroupSource::of(it).is_some(),
         grouping::SOURCES,
     ),
-    Setting::groups(
+    Setting::user(
         POLICY_KEYS.mode,
         |it| GroupMode::of(it).is_some(),
         grouping::MODES,
     ),
-    Setting::groups(
+    Setting::user(
         POLICY_KEYS.batch_size,
         |it| grouping::batch_size(it).is_some(),
         grouping::BATCH_SIZES,
     ),
     Setting::unsupported("member-placement-tag"),
-    Setting {
-        since: STREAMS_SINCE,
-        ..Setting::user(
-            READ_REPLICAS,
-            |it| read_replicas(it).is_some(),
-            "number of read replicas (use 0 to 1000, or per-zone)",
-        )
-    },
+    Setting::user(
+        READ_REPLICAS,
+        |it| read_replicas(it).is_some(),
+        "number of read replicas (use 0 to 1000, or per-zone)",
+    ),
 ];
 
 impl Setting {
@@ -237,7 +224,6 @@ impl Setting {
             takes,
             kind,
             support: Support::Enforced,
-            since: 0,
         }
     }
 
@@ -248,31 +234,11 @@ impl Setting {
         }
     }
 
-    /// A setting without effect, for mirrored queues or streams. An older node would apply the rest
-    /// of such a policy to the wrong queue types.
+    /// A setting without effect, for mirrored queues or streams.
     const fn without_effect(self) -> Self {
         Self {
             support: Support::Accepted,
-            since: MIGRATION_SINCE,
             ..self
-        }
-    }
-
-    const fn federation(
-        key: &'static str,
-        takes: fn(&FieldValue) -> bool,
-        kind: &'static str,
-    ) -> Self {
-        Self {
-            since: links::LINKS_SINCE,
-            ..Self::user(key, takes, kind)
-        }
-    }
-
-    const fn groups(key: &'static str, takes: fn(&FieldValue) -> bool, kind: &'static str) -> Self {
-        Self {
-            since: GROUPS_SINCE,
-            ..Self::user(key, takes, kind)
         }
     }
 
@@ -289,32 +255,21 @@ impl Setting {
 pub enum SettingError {
     /// RabbitMQ refuses the setting too, with this text.
     Invalid(String),
-    /// Warren, or the cluster's current version, does not support the setting yet.
+    /// Warren does not support the setting yet.
     NotSupported(String),
 }
 
-/// Validates a policy's settings, and checks that the cluster version supports them.
+/// Validates a policy's settings, and the queue types to which they apply.
 ///
 /// # Errors
-/// Those of [`check`], or a setting that needs a newer cluster version.
-pub fn check_policy(
-    policy: &PolicyRow,
-    of: PolicyKind,
-    cluster_version: u32,
-) -> Result<(), SettingError> {
+/// Those of [`check`], or groups in a policy for streams.
+pub fn check_policy(policy: &PolicyRow, of: PolicyKind) -> Result<(), SettingError> {
     check(&policy.definition, of)?;
     if policy.apply_to == ApplyTo::Streams && policy.definition.get(POLICY_KEYS.source).is_some() {
         let text = "group-by cannot apply to streams, because each consumer reads all messages";
         return Err(SettingError::Invalid(text.to_owned()));
     }
-    let mut too_new = SETTINGS.iter().filter(|it| it.since > cluster_version);
-    match too_new.find(|it| policy.definition.get(it.key).is_some()) {
-        Some(Setting { key, .. }) => Err(SettingError::NotSupported(format!(
-            "policy setting '{key}' is not supported until all nodes of the cluster have been \
-             upgraded"
-        ))),
-        None => Ok(()),
-    }
+    Ok(())
 }
 
 /// Validates a policy's settings.
@@ -464,7 +419,7 @@ fn text(value: &FieldValue) -> bool {
 }
 
 fn pattern(value: &FieldValue) -> bool {
-    let is_usable = |text| Pattern::new(text).check(links::LINKS_SINCE).is_ok();
+    let is_usable = |text| Pattern::new(text).check().is_ok();
     value.as_str().is_some_and(is_usable)
 }
 
@@ -620,7 +575,7 @@ federation-upstream-pattern=(: <<"(">> is not a valid upstream pattern
     }
 
     #[test]
-    fn keys_of_streams_and_mirroring_need_version_3_and_select_queue_types_as_in_rabbitmq() {
+    fn keys_of_streams_and_mirroring_select_queue_types_as_in_rabbitmq() {
         for (key, value, expected) in [
             ("max-age", FieldValue::from("7D"), [false, false]),
             ("stream-max-segment-size-bytes", 1000.into(), [false, false]),
@@ -635,8 +590,7 @@ federation-upstream-pattern=(: <<"(">> is not a valid upstream pattern
                 definition: FieldTable::new().with(key, value).with("max-length", 1),
                 ..PolicyRow::default()
             };
-            let accepts = |version| check_policy(&policy, PolicyKind::User, version).is_ok();
-            assert_eq!([2, 3].map(accepts), [false, true], "{key}");
+            assert!(check_policy(&policy, PolicyKind::User).is_ok(), "{key}");
             let kinds = [QueueKind::Classic, QueueKind::Quorum];
             assert_eq!(
                 kinds.map(|it| suits(&policy.definition, it)),

@@ -9,17 +9,9 @@ use bytes::Bytes;
 use super::grouping::Grouping;
 use super::mqtt::StoreOptions;
 
-/// The first cluster version that supports queue options.
-pub const OPTIONS_SINCE: u32 = 2;
-/// The cluster version from which dead letters respect length limits and slow their publishers,
-/// and from which a stored message keeps its body size and its `BCC` keys.
+/// The cluster version from which a stored message keeps its body size and its `BCC` keys. Older
+/// log entries are applied by the earlier rules.
 pub const LOSSLESS_SINCE: u32 = 3;
-/// The cluster version from which all nodes interpret the policy keys, argument values and long
-/// exchange names of RabbitMQ 3.8 to 4.2 in the same way.
-pub const MIGRATION_SINCE: u32 = 3;
-
-/// The cluster version from which there are streams.
-pub const STREAMS_SINCE: u32 = 3;
 
 /// The argument that marks a queue whose length limits were chosen by Warren, not by its client.
 pub const DEFAULT_LIMITS: &str = "x-default-limits";

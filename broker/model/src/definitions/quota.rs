@@ -6,9 +6,6 @@ use warren_protocol::table::FieldTable;
 
 use super::limits::{self, UNLIMITED};
 
-/// The first cluster version whose nodes all enforce quotas.
-pub const QUOTAS_SINCE: u32 = 5;
-
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Quota {
     Messages,
@@ -105,18 +102,6 @@ impl Quotas {
     pub fn check_value(quota: Quota, value: Option<u64>) -> Result<(), String> {
         match value {
             Some(0) => Err(format!("{} must be at least 1", quota.name())),
-            _ => Ok(()),
-        }
-    }
-
-    /// # Errors
-    /// If a quota is set, and some nodes would ignore it.
-    pub fn check_version(&self, cluster_version: u32) -> Result<(), String> {
-        match Quota::ALL.into_iter().find(|it| self.get(*it).is_some()) {
-            Some(quota) if cluster_version < QUOTAS_SINCE => Err(format!(
-                "{} is not supported until all nodes of the cluster have been upgraded",
-                quota.name()
-            )),
             _ => Ok(()),
         }
     }

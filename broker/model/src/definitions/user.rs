@@ -20,9 +20,6 @@ const VERSION_WITH_GENERATION: u8 = 3;
 /// The first cluster version whose nodes can read the generation of a user or a vhost.
 pub const GENERATIONS_SINCE: u32 = 6;
 
-/// The first cluster version that supports [`HashingAlgorithm::Argon2id`].
-pub const ARGON_SINCE: u32 = 2;
-
 /// The key of a user's row.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct UserKey<'a> {

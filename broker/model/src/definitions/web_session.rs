@@ -12,11 +12,6 @@ use super::kind;
 const VERSION: u8 = 1;
 const EXTERNAL_VERSION: u8 = 2;
 
-/// The cluster version from which web sessions can be stored.
-pub const WEB_SESSIONS_SINCE: u32 = 3;
-/// The cluster version from which external users can have web sessions.
-pub const EXTERNAL_SESSIONS_SINCE: u32 = 4;
-
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WebSessionRow {
     pub user: String,

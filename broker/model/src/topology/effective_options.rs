@@ -14,20 +14,17 @@ use warren_protocol::table::{FieldTable, FieldValue, Table};
 use super::policies::Policy;
 use super::{Destination, Queue, Topology, Vhost};
 use crate::definitions::{
-    DEFAULT_LIMITS, DeadLetterTarget, Deduplication, DelayedRetry, OPTIONS_SINCE, Overflow,
-    OwnQueue, PolicyKind, PolicyRow, QueueKind, QueueOptions, Retention,
+    DEFAULT_LIMITS, DeadLetterTarget, Deduplication, DelayedRetry, Overflow, OwnQueue, PolicyKind,
+    PolicyRow, QueueKind, QueueOptions, Retention,
     arguments::{age_millis, lenient_integer},
     deduplication,
-    grouping::{self, GROUPS_SINCE, Grouping},
+    grouping::{self, Grouping},
     history_length,
     policy_settings::{self, SLOW_PUBLISH},
 };
 use crate::message;
 
 pub mod explain;
-
-/// The first cluster version whose nodes understand the report of an overflow.
-const OVERFLOW_REPORTS_SINCE: u32 = 5;
 
 /// The longest name that an exchange can have.
 const NAME_BYTES_MAX: usize = 255;
@@ -88,9 +85,6 @@ impl Topology {
     }
 
     fn requested_options(&self, queue: &Queue) -> QueueOptions {
-        if self.cluster_version() < OPTIONS_SINCE {
-            return QueueOptions::default();
-        }
         let vhost = self.vhost(&queue.vhost).map(AsRef::as_ref);
         if let Some((own, exchange)) = queue.exchange() {
             return options_of_own(own, exchange, vhost);
@@ -129,8 +123,7 @@ impl Topology {
             },
             max_length_bytes: sources.least("max-length-bytes"),
             overflow: sources.overflow(),
-            reports_overflow: self.cluster_version() >= OVERFLOW_REPORTS_SINCE
-                && has_default_limits(queue, &sources),
+            reports_overflow: has_default_limits(queue, &sources),
             dead_letters: sources.dead_letters(),
             max_priority: sources.max_priority(),
             delivery_limit: match queue.row.kind {
@@ -147,7 +140,7 @@ impl Topology {
             },
             drop_after: sources.by_policy("drop-after-header").map(Box::from),
             deduplication: sources.deduplication(),
-            grouping: sources.grouping(self.cluster_version()),
+            grouping: sources.grouping(),
             stream: None,
             mqtt_store: None,
             expires_with_session: false,
@@ -485,11 +478,10 @@ impl<'a> Sources<'a> {
 
     /// The settings of groups are never mixed, so a policy cannot remove the order that an
     /// application has declared.
-    fn grouping(&self, cluster_version: u32) -> Option<Grouping> {
+    fn grouping(&self) -> Option<Grouping> {
         let read = |table: &FieldTable, names| Grouping::read(table, names).ok().flatten();
         read(self.arguments, grouping::ARGUMENTS)
             .or_else(|| read(self.user?, grouping::POLICY_KEYS))
-            .filter(|_| cluster_version >= GROUPS_SINCE)
     }
 
     fn deduplication(&self) -> Option<Deduplication> {

@@ -25,10 +25,9 @@ use warren_cluster_core::rows::{RowKey, Transaction, Version};
 
 use crate::definitions::mqtt::MqttLimits;
 use crate::definitions::{
-    ARGON_SINCE, ExchangeKey, ExchangeRow, GENERATIONS_SINCE, HashingAlgorithm, IncarnationRow,
-    InitialVersion, Mute, NodeIncarnation, OptionalCheck, OwnQueue, ParameterRow, Pattern,
-    PermissionRow, QueueKind, RowStore, Tombstone, TopicPermissionRow, UserRow, VhostLimits,
-    VhostRow, changes,
+    ExchangeKey, ExchangeRow, GENERATIONS_SINCE, HashingAlgorithm, IncarnationRow, InitialVersion,
+    Mute, NodeIncarnation, OptionalCheck, OwnQueue, ParameterRow, Pattern, PermissionRow,
+    QueueKind, RowStore, Tombstone, TopicPermissionRow, UserRow, VhostLimits, VhostRow, changes,
 };
 use crate::ids::{QueueId, SessionId};
 use crate::names::Name;
@@ -264,6 +263,10 @@ pub struct Destination {
 }
 
 impl Topology {
+    /// The cluster version of the previous release. The server asserts that it equals the cluster's
+    /// `OLDEST_CLUSTER_VERSION`, which the model may not import.
+    pub const VERSION_MIN: u32 = 5;
+
     /// An empty topology. The seed prevents clients from choosing names whose hashes collide.
     #[must_use]
     pub fn new(seed: u64) -> Self {
@@ -337,7 +340,7 @@ impl Topology {
         }
     }
 
-    /// How this node hashes new passwords, once all nodes know the algorithm.
+    /// How this node hashes new passwords.
     pub fn set_password_hashing(&mut self, algorithm: HashingAlgorithm) {
         self.password_hashing = algorithm;
     }
@@ -345,27 +348,25 @@ impl Topology {
     /// The algorithm for passwords that are set now.
     #[must_use]
     pub fn password_hashing(&self) -> HashingAlgorithm {
-        if self.knows_hashing(self.password_hashing) {
-            self.password_hashing
-        } else {
-            HashingAlgorithm::default()
-        }
-    }
-
-    /// Whether all nodes can read users with such a hash.
-    pub fn knows_hashing(&self, algorithm: HashingAlgorithm) -> bool {
-        algorithm != HashingAlgorithm::Argon2id || self.cluster_version >= ARGON_SINCE
+        self.password_hashing
     }
 
     pub fn set_cluster_version(&mut self, version: u32) {
         self.cluster_version = version;
     }
 
-    /// The version that all nodes of the cluster support, or 0 until it is known.
+    /// The version that all running nodes support. The row can be missing or lower, but nodes that
+    /// are older than [`Self::VERSION_MIN`] never take part in the cluster.
     #[inline]
     #[must_use]
     pub fn cluster_version(&self) -> u32 {
-        self.cluster_version
+        self.cluster_version.max(Self::VERSION_MIN)
+    }
+
+    /// Whether the cluster's row has arrived.
+    #[must_use]
+    pub fn has_cluster_version(&self) -> bool {
+        self.cluster_version != 0
     }
 
     /// Whether the unlogged row with this version belongs to another node.

@@ -7,9 +7,7 @@ use warren_protocol::mqtt::QoS;
 
 use super::binding::BindingRef;
 use super::{Binding, Queue, Topology, Vhost};
-use crate::definitions::mqtt::{
-    self, MQTT_SINCE, MqttLimits, StoreLayout, StoreName, StoreOptions, WIDE_LAYOUT_SINCE,
-};
+use crate::definitions::mqtt::{self, MqttLimits, StoreLayout, StoreName, StoreOptions};
 use crate::definitions::shard_choice::ShardChooser;
 use crate::definitions::{BindingFields, DestinationKind, QueueOptions};
 
@@ -22,11 +20,6 @@ const WIDE_SESSIONS_MIN: u64 = 100_000;
 impl Topology {
     pub fn set_mqtt_limits(&mut self, limits: MqttLimits) {
         self.mqtt_limits = limits;
-    }
-
-    /// Whether the queue and the exchange of this name can belong to a shared subscription.
-    pub fn is_shared_subscription(&self, name: &[u8]) -> bool {
-        name.starts_with(mqtt::SHARED_PREFIX) && self.cluster_version() >= MQTT_SINCE
     }
 
     /// The layout that a vhost's stores have, or will have. Imported session queues precede their
@@ -48,7 +41,7 @@ impl Topology {
         });
         let may_be_large = self.mqtt_limits.sessions >= WIDE_SESSIONS_MIN;
         let prefers_wide = wide > narrow || (wide == narrow && may_be_large);
-        match self.cluster_version() >= WIDE_LAYOUT_SINCE && prefers_wide {
+        match prefers_wide {
             true => StoreLayout::Wide,
             false => StoreLayout::Narrow,
         }
@@ -56,7 +49,7 @@ impl Topology {
 
     /// Adjusts the options that follow from a queue's arguments and policies.
     pub(super) fn adjust_for_mqtt(&self, queue: &Queue, options: &mut QueueOptions) {
-        if self.cluster_version() < MQTT_SINCE || options.stream.is_some() {
+        if options.stream.is_some() {
             return;
         }
         options.mqtt_store = queue.mqtt_store().map(|store| {
@@ -84,7 +77,8 @@ impl Topology {
             (options.delivery_limit, options.consumer_timeout) = (None, None);
             options.grouping = None;
         }
-        if (is_session || self.is_shared_subscription(&queue.name)) && options.max_length.is_none()
+        if (is_session || queue.name.starts_with(mqtt::SHARED_PREFIX))
+            && options.max_length.is_none()
         {
             // A `slow-publish` queue has its own limit, and must not drop messages.
             let slows_at = self.vhost(&queue.vhost).and_then(|it| it.slows_at(queue));

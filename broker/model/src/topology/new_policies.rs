@@ -6,7 +6,7 @@ use warren_cluster_core::rows::Transaction;
 use super::Vhost;
 use crate::definitions::limits::POLICIES_COST_MAX;
 use crate::definitions::policy_settings::{self, SettingError};
-use crate::definitions::{HOLDING_QUEUE, Pattern, PatternError, PolicyKind, PolicyRow, changes};
+use crate::definitions::{HOLDING_QUEUE, Pattern, PolicyKind, PolicyRow, changes};
 
 /// Creates the holding queue, if the policy needs it and it does not exist.
 #[must_use]
@@ -25,23 +25,18 @@ pub fn holding_queue(
 /// Validates new policies of one vhost, and charges their patterns to the vhost's budget.
 pub struct Validator<'a> {
     vhost: Option<&'a Vhost>,
-    cluster_version: u32,
     /// The cost per [`PolicyKind`], so that a policymaker cannot use up the operator's budget.
     costs: [u64; 2],
 }
 
 impl<'a> Validator<'a> {
-    pub fn new(vhost: Option<&'a Vhost>, cluster_version: u32) -> Self {
+    pub fn new(vhost: Option<&'a Vhost>) -> Self {
         let mut costs = [0; 2];
         let policies = vhost.iter().flat_map(|it| it.policies().iter());
         for policy in policies.filter(|it| !it.is_disabled) {
             costs[policy.kind as usize] += policy.pattern.cost();
         }
-        Self {
-            vhost,
-            cluster_version,
-            costs,
-        }
+        Self { vhost, costs }
     }
 
     /// Checks a policy that replaces any policy of this kind and name.
@@ -55,18 +50,13 @@ impl<'a> Validator<'a> {
         let present = present.filter(|it| !it.is_disabled);
         // A pattern that is already in effect may stay, even if it predates the limits.
         if present.is_some_and(|it| it.row.pattern == policy.pattern) {
-            return policy_settings::check_policy(policy, kind, self.cluster_version);
+            return policy_settings::check_policy(policy, kind);
         }
         let pattern = Pattern::of_policy(&policy.pattern);
         pattern
-            .check(self.cluster_version)
-            .map_err(|error| match error {
-                PatternError::NeedsUpgrade => {
-                    SettingError::NotSupported(format!("pattern: {error}"))
-                }
-                _ => SettingError::Invalid(format!("pattern: {error}")),
-            })?;
-        policy_settings::check_policy(policy, kind, self.cluster_version)?;
+            .check()
+            .map_err(|error| SettingError::Invalid(format!("pattern: {error}")))?;
+        policy_settings::check_policy(policy, kind)?;
         let before = self.costs[kind as usize];
         let after = before + pattern.cost() - present.map_or(0, |it| it.pattern.cost());
         if after > POLICIES_COST_MAX.max(before) {

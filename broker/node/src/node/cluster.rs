@@ -12,6 +12,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use tokio::time::{Instant, timeout};
 use warren_broker_core::definitions::{InitialVersion, RowStore, kind};
+use warren_broker_core::topology::Topology;
 use warren_cluster::cluster::{self, Cluster};
 use warren_cluster::formation::ClusterSecret;
 use warren_cluster::grpc::Routes;
@@ -21,7 +22,9 @@ use warren_cluster::membership;
 use warren_cluster::tls::Files;
 use warren_cluster::token::{JoinToken, is_address};
 use warren_cluster_core::ids::{ShardId, Time};
-use warren_cluster_core::members::{CLUSTER_VERSION, KINDS_FIRST, NodeState};
+use warren_cluster_core::members::{
+    CLUSTER_VERSION, KINDS_FIRST, NodeState, OLDEST_CLUSTER_VERSION,
+};
 use warren_cluster_core::rows::{Transaction, Write};
 
 use crate::node::{formation, telemetry};
@@ -43,6 +46,10 @@ const READY_REPORT: Duration = Duration::from_secs(10);
 const _: () = assert!(
     kind::POLICY < KINDS_FIRST,
     "rows of the cluster are its own"
+);
+const _: () = assert!(
+    Topology::VERSION_MIN == OLDEST_CLUSTER_VERSION,
+    "the broker assumes the features of the oldest peer"
 );
 
 /// Binds the cluster port, and joins a cluster if the data directory is empty and the configuration
@@ -312,7 +319,7 @@ async fn record_initial_version(broker: &Broker) -> anyhow::Result<()> {
     let lane = broker.lane();
     let status = lane.shard_status(ShardId::DEFINITIONS);
     let is_alone = status.is_some_and(|it| it.members.nodes().eq([lane.node()]));
-    if !lane.is_first() || !is_alone || broker.topology().cluster_version() != 0 {
+    if !lane.is_first() || !is_alone || broker.topology().has_cluster_version() {
         return Ok(());
     }
     let transaction = Transaction {

@@ -9,7 +9,6 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 use warren_broker_core::discards::Discard;
-use warren_broker_core::protocol::PROTOCOLS_SINCE;
 use warren_config::protocols::OptionalProtocol::{self, Mqtt, Stomp, WebAmqp, WebMqtt, WebStomp};
 use warren_net::listener::accept_optional;
 use warren_runtime::ports::Service;
@@ -33,8 +32,8 @@ async fn start(protocol: OptionalProtocol, settings: &[(&str, &str)]) -> (Node, 
         }
     })
     .await;
-    let is_upgraded = async || node.broker.topology().cluster_version() >= PROTOCOLS_SINCE;
-    eventually("the cluster has its version", is_upgraded).await;
+    let has_version = async || node.broker.topology().has_cluster_version();
+    eventually("the cluster has its version", has_version).await;
     node.broker.begin_serving(64);
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("listens");
     let address = listener.local_addr().expect("is bound");

@@ -178,20 +178,16 @@ fn authenticate(name: &str, manifest: &Manifest, keys: &[Key]) -> Result<Option<
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backup::manifest::{FileSum, SIGNATURES_SINCE};
 
-    fn manifest(key: Option<&Key>, cluster_version: u32) -> Manifest {
-        let mut manifest = Manifest::default();
-        manifest.files.push(FileSum::of("shard-1.catalog", b""));
-        manifest.set_key(key, cluster_version);
-        manifest.complete("backup", key);
+    fn manifest(key: Option<&Key>, is_signed: bool) -> Manifest {
+        let manifest = Manifest::example(key, is_signed, "shard-1.catalog");
         Manifest::decode(&manifest.encode()).expect("reads back")
     }
 
     #[test]
     fn signature_covers_the_manifest_and_the_name_of_its_backup() {
         let keys = [Key::new("new"), Key::new("old")];
-        let signed = manifest(Some(&keys[1]), SIGNATURES_SINCE);
+        let signed = manifest(Some(&keys[1]), true);
         assert_eq!(authenticate("backup", &signed, &keys), Ok(None));
         assert!(authenticate("renamed", &signed, &keys).is_err());
         let changes: [fn(&mut Manifest); 3] = [
@@ -209,20 +205,20 @@ mod tests {
     #[test]
     fn backup_that_no_key_authenticates_has_a_warning() {
         let keys = [Key::new("key")];
-        let warning = |key, version, keys| authenticate("backup", &manifest(key, version), keys);
-        let (key, new) = (Some(&keys[0]), SIGNATURES_SINCE);
-        assert_eq!(warning(None, new, &[]), Ok(None));
-        assert_eq!(warning(None, new, &keys), Ok(Some(Warning::Unencrypted)));
-        assert_eq!(warning(key, new, &[]), Ok(Some(Warning::UnknownKey)));
-        assert_eq!(warning(key, new - 1, &keys), Ok(Some(Warning::Unsigned)));
+        let warning = |key, signed, keys| authenticate("backup", &manifest(key, signed), keys);
+        let key = Some(&keys[0]);
+        assert_eq!(warning(None, true, &[]), Ok(None));
+        assert_eq!(warning(None, true, &keys), Ok(Some(Warning::Unencrypted)));
+        assert_eq!(warning(key, true, &[]), Ok(Some(Warning::UnknownKey)));
+        assert_eq!(warning(key, false, &keys), Ok(Some(Warning::Unsigned)));
     }
 
     #[test]
     fn file_of_a_signed_backup_does_not_open_in_another_or_an_unsigned_backup() {
         let key = Key::new("key");
         let key = Some(&key);
-        let signed = manifest(key, SIGNATURES_SINCE);
-        let unsigned = manifest(key, SIGNATURES_SINCE - 1);
+        let signed = manifest(key, true);
+        let unsigned = manifest(key, false);
         let sealed = seal(key, &signed.label("backup", "file"), b"secret".to_vec());
         let opens = |label: String| open(key, &label, sealed.clone().into()).is_some();
         assert!(opens(signed.label("backup", "file")));

@@ -3,16 +3,14 @@
 use bytes::Bytes;
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
-use warren_broker_core::shard::backup::SHARED_BODIES_SINCE;
 
 use super::encryption::Key;
 
-/// The cluster version from which all nodes can read a signed manifest.
-pub(super) const SIGNATURES_SINCE: u32 = 4;
 pub(super) const MANIFEST: &str = "manifest.json";
 /// A backup with only unencrypted definitions keeps format 1, which all versions can read.
 const FORMAT_PLAIN: u32 = 1;
-/// It may have messages, and be encrypted without a signature.
+/// It may have messages, and be encrypted without a signature. Releases before 0.5.0 wrote it.
+#[cfg(test)]
 const FORMAT_UNSIGNED: u32 = 2;
 /// It is encrypted and signed.
 const FORMAT_SIGNED: u32 = 3;
@@ -171,32 +169,30 @@ impl Default for Manifest {
 
 impl Manifest {
     /// Must precede the first file, because the format decides how files are labelled.
-    pub(super) fn set_key(&mut self, key: Option<&Key>, cluster_version: u32) {
+    pub(super) fn set_format(&mut self, key: Option<&Key>, has_messages: bool) {
         self.key = key.map(|it| it.id.clone());
         self.format = match key {
-            Some(_) if cluster_version >= SIGNATURES_SINCE => FORMAT_SIGNED,
-            Some(_) => FORMAT_UNSIGNED,
+            _ if has_messages => FORMAT,
+            Some(_) => FORMAT_SIGNED,
             None => FORMAT_PLAIN,
         };
     }
 
-    /// Lets the messages share their bodies if all nodes can read the result. Must follow
-    /// [`Self::set_key`], with the same cluster version.
-    pub(super) fn allow_shared_bodies(&mut self, cluster_version: u32) {
-        if cluster_version >= SHARED_BODIES_SINCE {
-            self.format = FORMAT;
+    /// The manifest of an empty backup with one file, signed or in the format of version 0.3.0.
+    #[cfg(test)]
+    pub(super) fn example(key: Option<&Key>, is_signed: bool, file: &str) -> Self {
+        let mut manifest = Self::default();
+        manifest.files.push(FileSum::of(file, b""));
+        manifest.set_format(key, false);
+        if !is_signed {
+            manifest.format = FORMAT_UNSIGNED;
         }
-    }
-
-    pub(super) fn shares_bodies(&self) -> bool {
-        self.format >= FORMAT
+        manifest.complete("backup", key);
+        manifest
     }
 
     /// Adds the signature and the checksum, after the last file.
     pub(super) fn complete(&mut self, backup: &str, key: Option<&Key>) {
-        if self.messages.is_some() {
-            self.format = self.format.max(FORMAT_UNSIGNED);
-        }
         let key = key.filter(|_| self.is_signed());
         self.signature = key.map(|it| it.sign(&self.signed_bytes(backup)));
         self.checksum = self.sum();
@@ -209,11 +205,8 @@ impl Manifest {
 
     /// Whether this backup may refer to the blocks of an `earlier` one. A signed backup does not
     /// build on an unsigned one, because it would vouch for catalogs that may have been replaced.
-    /// A backup in an older format does not build on blocks that its readers may not understand.
     pub(super) fn may_build_on(&self, earlier: &Self) -> bool {
-        self.key == earlier.key
-            && self.is_signed() == earlier.is_signed()
-            && (self.shares_bodies() || !earlier.shares_bodies())
+        self.key == earlier.key && self.is_signed() == earlier.is_signed()
     }
 
     pub(super) fn check_signature(&self, backup: &str, key: &Key) -> Result<(), String> {
@@ -315,41 +308,32 @@ impl Manifest {
 mod tests {
     use super::*;
 
-    fn manifest(key: Option<&Key>, cluster_version: u32, file: &str) -> Manifest {
-        let mut manifest = Manifest::default();
-        manifest.files.push(FileSum::of(file, b""));
-        manifest.set_key(key, cluster_version);
-        manifest.complete("backup", key);
-        manifest
-    }
-
     #[test]
     fn unsigned_manifest_cannot_list_a_file_under_the_label_of_a_signed_backup() {
         let key = Key::new("key");
-        let signed = manifest(Some(&key), SIGNATURES_SINCE, "shard-1.catalog");
+        let signed = Manifest::example(Some(&key), true, "shard-1.catalog");
         let label = signed.label("backup", "shard-1.catalog");
-        let forged = manifest(Some(&key), SIGNATURES_SINCE - 1, &label);
+        let forged = Manifest::example(Some(&key), false, &label);
         assert_eq!(forged.label("other", &label), label);
         assert!(Manifest::decode(&signed.encode()).is_ok());
         assert!(Manifest::decode(&forged.encode()).is_err());
     }
 
     #[test]
-    fn shared_bodies_raise_the_format_only_after_the_upgrade_and_keep_the_signature() {
+    fn backup_with_messages_has_the_newest_format_and_builds_on_an_older_one() {
         for key in [None, Some(&Key::new("key"))] {
-            let [old, new] = [SHARED_BODIES_SINCE - 1, SHARED_BODIES_SINCE].map(|version| {
+            let [old, new] = [false, true].map(|has_messages| {
                 let mut manifest = Manifest::default();
-                manifest.set_key(key, version);
-                manifest.allow_shared_bodies(version);
+                manifest.set_format(key, has_messages);
                 manifest.complete("backup", key);
                 Manifest::decode(&manifest.encode()).expect("reads back")
             });
             // Version 0.4 refuses every format above 3.
-            assert!(old.format <= 3 && !old.shares_bodies());
-            assert!(new.format > 3 && new.shares_bodies());
+            assert!(old.format <= 3);
+            assert!(new.format > 3);
             assert_eq!(new.is_signed(), key.is_some());
             assert!(key.is_none_or(|it| new.check_signature("backup", it).is_ok()));
-            assert!(new.may_build_on(&old) && !old.may_build_on(&new));
+            assert!(new.may_build_on(&old));
         }
     }
 
@@ -357,14 +341,14 @@ mod tests {
     fn backup_builds_only_on_one_with_the_same_key_and_signing() {
         let (key, other) = (Key::new("key"), Key::new("other"));
         let all = [
-            manifest(None, SIGNATURES_SINCE, "file"),
-            manifest(Some(&key), SIGNATURES_SINCE - 1, "file"),
-            manifest(Some(&key), SIGNATURES_SINCE, "file"),
-            manifest(Some(&other), SIGNATURES_SINCE, "file"),
+            Manifest::example(None, true, "file"),
+            Manifest::example(Some(&key), false, "file"),
+            Manifest::example(Some(&key), true, "file"),
+            Manifest::example(Some(&other), true, "file"),
         ];
         for backup in &all {
             assert!(all.iter().filter(|it| backup.may_build_on(it)).eq([backup]));
         }
-        assert!(all[0].may_build_on(&manifest(None, SIGNATURES_SINCE - 1, "file")));
+        assert!(all[0].may_build_on(&Manifest::example(None, false, "file")));
     }
 }

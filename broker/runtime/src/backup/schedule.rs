@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, MissedTickBehavior};
-use warren_broker_core::shard::backup::MESSAGE_BACKUPS_SINCE;
 use warren_config::TimeOfDay;
 
 use super::{Backups, DAY_MS, Error, SCHEDULE, jobs};
@@ -51,9 +50,8 @@ pub(super) async fn run(backups: &Backups) {
 
 fn is_due(backups: &Backups, has_messages: bool, time: TimeOfDay) -> bool {
     let (now, status) = (backups.now_ms(), backups.status());
-    let version = backups.broker.topology().cluster_version();
     let last = match has_messages {
-        true if !backups.has_daily_messages() || version < MESSAGE_BACKUPS_SINCE => return false,
+        true if !backups.has_daily_messages() => return false,
         true => status.newest_messages_ms,
         false => status.newest_ms,
     };

@@ -49,11 +49,7 @@ impl Backups {
             None => (self.now_ms(), Arc::clone(&self.broker.topology())),
         };
         let mut manifest = self.new_manifest(created_ms);
-        let cluster_version = self.broker.topology().cluster_version();
-        manifest.set_key(key.as_ref(), cluster_version);
-        if messages.is_some() {
-            manifest.allow_shared_bodies(cluster_version);
-        }
+        manifest.set_format(key.as_ref(), messages.is_some());
         let cluster = stamp::file_name(&manifest.cluster_name);
         let name = format!("warren-{cluster}-{}", stamp::of_time(created_ms));
         let marker = self.mark(&name).await?;

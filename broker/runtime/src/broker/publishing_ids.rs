@@ -3,7 +3,6 @@
 use bytes::Bytes;
 use futures_util::future::join_all;
 use warren_broker_core::interchange::NAME_BYTES_MAX;
-use warren_broker_core::protocol::STREAM_PROTOCOL_SINCE;
 use warren_broker_core::shard::stream::{StreamAnswer, StreamRequest};
 use warren_broker_core::topology::Queue;
 
@@ -13,8 +12,6 @@ const REQUESTS_MAX: usize = 64;
 
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 pub enum ImportError {
-    #[error("publishing IDs need cluster version {STREAM_PROTOCOL_SINCE}; upgrade all nodes")]
-    OldCluster,
     #[error("the name of a producer must have 1 to {NAME_BYTES_MAX} bytes")]
     InvalidName,
     #[error("the stream's leader does not respond; see `warren cluster status`")]
@@ -28,9 +25,6 @@ pub enum ImportError {
 impl Broker {
     /// `None` if the stream's leader does not respond.
     pub async fn publishing_ids(&self, stream: &Queue) -> Option<Vec<(Bytes, u64)>> {
-        if self.topology().cluster_version() < STREAM_PROTOCOL_SINCE {
-            return Some(Vec::new());
-        }
         match self
             .request_from_stream(stream, StreamRequest::ListSequences)
             .await?
@@ -47,9 +41,6 @@ impl Broker {
         stream: &Queue,
         ids: &[(Bytes, u64)],
     ) -> Result<u64, ImportError> {
-        if self.topology().cluster_version() < STREAM_PROTOCOL_SINCE {
-            return Err(ImportError::OldCluster);
-        }
         if ids
             .iter()
             .any(|it| !(1..=NAME_BYTES_MAX).contains(&it.0.len()))

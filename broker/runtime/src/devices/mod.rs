@@ -33,10 +33,9 @@ use tonic::Status;
 use warren_api::admin_v1 as proto;
 use warren_broker_core::auth::access::Access;
 use warren_broker_core::auth::need::Need;
-use warren_broker_core::definitions::mqtt::{DEVICES_SINCE, StoreName};
+use warren_broker_core::definitions::mqtt::StoreName;
 use warren_broker_core::ids::MessageId;
 use warren_broker_core::mqtt::{MqttOptions, inspect};
-use warren_broker_core::operations::client_rules::NOT_UPGRADED;
 use warren_broker_core::shard::effect::Reply;
 use warren_broker_core::shard::input::Input;
 use warren_broker_core::shard::mqtt::{Listing, MqttReply, MqttRequest, Query};
@@ -98,14 +97,11 @@ pub struct Devices {
 
 impl Devices {
     /// # Errors
-    /// If the caller's vhost does not exist, or a node of the cluster is too old.
+    /// If the caller's vhost does not exist.
     pub fn open(broker: &Arc<Broker>, caller: Caller) -> Result<Self, Status> {
         let topology = Arc::clone(&broker.topology());
         let missing = || Status::not_found(format!("no vhost '{}'", caller.vhost));
         let vhost = Arc::clone(topology.vhost(&caller.vhost).ok_or_else(missing)?);
-        if topology.cluster_version() < DEVICES_SINCE {
-            return Err(Status::failed_precondition(NOT_UPGRADED));
-        }
         Ok(Self {
             broker: Arc::clone(broker),
             caller,

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::time::timeout;
-use warren_broker_core::definitions::mqtt::DEVICES_SINCE;
 use warren_broker_core::shard::mqtt::{MqttReply, MqttRequest, Query};
 use warren_broker_core::topology::Queue;
 use warren_cluster::task::BoxFuture;
@@ -19,12 +18,7 @@ const COUNT_TIME: Duration = Duration::from_millis(500);
 
 /// The sessions in the shards that this node leads. `None` if a store does not respond in time.
 pub fn count_sessions<'a>(broker: &'a Broker, led: &'a Snapshot) -> BoxFuture<'a, Option<u64>> {
-    Box::pin(async move {
-        if broker.topology().cluster_version() < DEVICES_SINCE {
-            return None;
-        }
-        timeout(COUNT_TIME, count(broker, led)).await.ok()?
-    })
+    Box::pin(async move { timeout(COUNT_TIME, count(broker, led)).await.ok()? })
 }
 
 async fn count(broker: &Broker, led: &Snapshot) -> Option<u64> {

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use warren_broker_core::definitions::mqtt::{
-    DEVICES_SINCE, IMPORT_PARAMETER, SHARED_PREFIX, addressed_client, is_session_name,
+    IMPORT_PARAMETER, SHARED_PREFIX, addressed_client, is_session_name,
 };
 use warren_broker_core::definitions::{
     BindingKey, DestinationKind, ParameterKey, ParameterRow, RowStore, kind,
@@ -59,15 +59,6 @@ impl SessionsInUse {
         // A second reference would cause a copy of the definitions.
         self.file = None;
         let definitions = Arc::make_mut(file);
-        if broker.topology().cluster_version() < DEVICES_SINCE {
-            let contents = definitions.contents.values();
-            let mut names = contents.flat_map(|it| it.queues.keys());
-            if names.any(|it| is_session_name(it.as_bytes())) {
-                let note = format!("not all nodes run version 0.5, so {UNPROTECTED}");
-                definitions.notes.push(note);
-            }
-            return;
-        }
         self.origin = definitions.origin;
         self.withdrawn.clear();
         for (name, contents) in &mut definitions.contents {

@@ -6,9 +6,6 @@ use super::Replicas;
 use crate::ids::{Index, NodeId, ReplicaId, Term};
 use crate::status::ShardStatus;
 
-/// The first cluster version whose nodes can start a shard empty.
-pub const EMPTY_START_SINCE: u32 = 3;
-
 /// The state of a shard if all unreachable replicas are permanently lost.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Diagnosis<'a> {

@@ -74,7 +74,7 @@ impl Backup {
                 let query = Query::Read {
                     backup,
                     ranges: ranges.clone(),
-                    // A backup during a rolling upgrade does not share bodies.
+                    // A node of version 0.5.0 may ask for copies without references.
                     shares_bodies: backup & 1 == 1,
                 };
                 (shard, query)
@@ -164,7 +164,7 @@ impl Cluster {
             return None;
         }
         let at = self.any_serving()?;
-        self.hosts[at].node.as_ref().filter(|it| it.can_back_up())?;
+        self.hosts[at].node.as_ref()?;
         let shards = || (1..=self.run_options.lane.shards).map(ShardId);
         let log = |step| shards().map(move |shard| Request::Log(shard, step));
         let (left, mut requests) = (self.snapshot_left(), VecDeque::new());

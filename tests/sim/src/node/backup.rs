@@ -4,7 +4,6 @@ use warren_broker_core::dispatch::work::{Item, Work};
 use warren_broker_core::endpoint::event::Event;
 use warren_broker_core::ids::SessionId;
 use warren_broker_core::operations::{OperationContext, Progress};
-use warren_broker_core::shard::backup::MESSAGE_BACKUPS_SINCE;
 use warren_cluster_core::ids::ShardId;
 
 use super::Node;
@@ -13,10 +12,6 @@ impl Node {
     /// The id under which a backup or a restore runs on this node. No client has it.
     pub(crate) fn backup_session(&self) -> SessionId {
         SessionId::new(self.options.lane.node, 1 << 40)
-    }
-
-    pub(crate) fn can_back_up(&self) -> bool {
-        self.topology.cluster_version() >= MESSAGE_BACKUPS_SINCE
     }
 
     pub(crate) fn submit_for_backup(&mut self, item: Item) {

@@ -12,7 +12,6 @@ use crate::amqp091::connection::ConnectionState;
 use crate::amqp091::fault::Fault;
 use crate::discards::Discard;
 use crate::dispatch::reply_address::{self, ReplyAddress};
-use crate::endpoint::context::StepContext;
 use crate::endpoint::counters::{Count, NO_QUEUE};
 use crate::endpoint::short;
 use crate::ids::MessageId;
@@ -40,7 +39,6 @@ impl Channel {
         &mut self,
         consume: &BasicConsume<'_>,
         conn: &mut ConnectionState,
-        cx: &StepContext<'_, '_>,
     ) -> Result<(), Fault> {
         let refused = |text: &str| Fault::new(ReplyCode::PreconditionFailed, text);
         self.check_tag_is_free(consume.consumer_tag, conn)?;
@@ -59,14 +57,13 @@ impl Channel {
             let consumer_tag = tag.as_short_str();
             BasicConsumeOk { consumer_tag }.encode_frame(self.number, conn.out());
         }
-        let version = cx.env.topology.cluster_version();
-        let told = reply_address::nonce(conn.endpoint.random.next_u64(), version);
+        let told = reply_address::nonce(conn.endpoint.random.next_u64());
         let address = ReplyAddress {
             session: conn.endpoint.id,
             channel: self.number,
             nonce: told,
         };
-        let nonce = address.within(conn.endpoint.vhost_name(), version).nonce;
+        let nonce = address.within(conn.endpoint.vhost_name()).nonce;
         self.reply = Some(Box::new(ReplyConsumer {
             tag,
             address,
@@ -83,9 +80,7 @@ impl Channel {
         message: bytes::Bytes,
         conn: &mut ConnectionState,
     ) {
-        // A node that does not know the cluster version yet sends the nonce of the address
-        // unchanged.
-        let is_it = |it: &ReplyConsumer| [it.nonce, it.address.nonce].contains(&address.nonce);
+        let is_it = |it: &ReplyConsumer| it.nonce == address.nonce;
         if !self.reply.as_deref().is_some_and(is_it) {
             conn.endpoint.counters().discards[Discard::ConsumerGone] += 1;
             return;

@@ -30,7 +30,7 @@ impl Channel {
         cx: &mut StepContext<'_, '_>,
     ) -> Result<(), Fault> {
         if consume.queue == reply_address::NAME {
-            return self.consume_replies(consume, conn, cx);
+            return self.consume_replies(consume, conn);
         }
         let name = short(self.queue_name(consume.queue.as_bytes())?);
         self.check_tag_is_free(consume.consumer_tag, conn)?;

@@ -23,7 +23,7 @@ use crate::client::memory_budget::CHECK_MILLIS;
 use crate::endpoint::context::StepContext;
 use crate::endpoint::producer::Publish;
 use crate::exception::Exception;
-use crate::message::{NATIVE_SINCE, native_frames};
+use crate::message::native_frames;
 
 /// Class and method id of basic.publish.
 pub(crate) const PUBLISH: (u16, u16) = (60, 40);
@@ -290,11 +290,7 @@ impl Channel {
             routing_key: content.routing_key.as_bytes(),
             mandatory: content.mandatory,
             unreachable: content.unreachable,
-            // A static shovel can read AMQP 1.0 while older nodes are still in the cluster.
-            native: match cx.env.topology.cluster_version() >= NATIVE_SINCE {
-                true => &content.native[..],
-                false => &[],
-            },
+            native: &content.native,
         };
         let properties = Properties::from_raw(&body.properties);
         self.publish(&publish, properties, &body.bytes, conn, cx)

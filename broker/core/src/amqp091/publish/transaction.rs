@@ -221,7 +221,7 @@ impl Channel {
         let mut routing = conn.endpoint.take_routing();
         let mut keep = || {
             routing.route(vhost, publish, properties)?;
-            let rewritten = routing.stored_properties(properties, cx);
+            let rewritten = routing.stored_properties(properties);
             let found: &[Destination] = match routing.found() {
                 _ if publish.is_reply() => &[],
                 (found, _) => found,

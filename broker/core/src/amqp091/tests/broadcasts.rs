@@ -11,9 +11,8 @@ use crate::definitions::ExchangeKind;
 use crate::discards::Discard;
 use crate::dispatch::work::Item;
 use crate::endpoint::event::Event;
-use crate::shard::command::broadcast::CHECKED_SINCE;
 use crate::shard::effect::Effect;
-use crate::shard::input::{Input, PAUSES_SINCE};
+use crate::shard::input::Input;
 
 #[test]
 fn held_broadcasts_respect_the_limit_in_flight_and_are_confirmed_after_all_chunks() {
@@ -70,7 +69,6 @@ fn held_broadcasts_respect_the_limit_in_flight_and_are_confirmed_after_all_chunk
 #[test]
 fn session_pauses_its_consumers_until_it_has_written_their_messages() {
     let mut world = World::new();
-    world.topology.set_cluster_version(PAUSES_SINCE);
     (
         world.options.unwritten_bytes_max,
         world.options.unwritten_deliveries_min,
@@ -105,7 +103,6 @@ fn limited_queues_share_a_batch_and_only_full_ones_refuse() {
     let (mut world, client) = world(&Vec::from_iter(
         queues.iter().map(|it| (&*it.0, it.1.clone())),
     ));
-    world.topology.set_cluster_version(CHECKED_SINCE);
     for (name, _) in &queues {
         world.bind("amq.fanout", name, "");
     }
@@ -153,7 +150,6 @@ fn limited_and_plain_queues() -> World {
     let (mut world, _) = world(&Vec::from_iter(
         queues.iter().map(|it| (&*it.0, it.1.clone())),
     ));
-    world.topology.set_cluster_version(CHECKED_SINCE);
     for (name, _) in &queues {
         world.bind("amq.fanout", name, "");
     }

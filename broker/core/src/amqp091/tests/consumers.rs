@@ -9,7 +9,7 @@ use warren_protocol::{FieldTable, Properties, Table};
 
 use super::world::{HOME, World, publish_flagged, publish_frames, short};
 use crate::amqp091::Session;
-use crate::definitions::{OPTIONS_SINCE, Owner};
+use crate::definitions::Owner;
 use crate::dispatch::reply_address::parse_address;
 use crate::endpoint::event::Event;
 use crate::ids::SessionId;
@@ -461,7 +461,7 @@ fn direct_reply_reaches_the_requesting_channel() {
     let at = text.find("amq.rabbitmq.reply-to.").expect("an address");
     let address = text[at..at + 58].to_owned();
     let told = parse_address(address.as_bytes()).expect("an address");
-    world.enlist(told.within("/", OPTIONS_SINCE));
+    world.enlist(told.within("/"));
     world.publish(server, 1, &address, "answer");
     let said = world.said(client);
     assert_eq!(said.len(), 1);

@@ -302,17 +302,16 @@ pub(super) fn numbers(world: &mut World, client: usize, queue: &str) -> Vec<i64>
 
 #[test]
 fn late_history_does_not_reach_the_next_owner_of_an_exclusive_name() {
-    replace_queue_during_replay(4, true);
+    replace_queue_during_replay(true);
 }
 
 #[test]
 fn late_history_does_not_reach_the_next_queue_of_the_same_name() {
-    replace_queue_during_replay(5, false);
+    replace_queue_during_replay(false);
 }
 
-fn replace_queue_during_replay(version: u32, is_next_exclusive: bool) {
+fn replace_queue_during_replay(is_next_exclusive: bool) {
     let (mut world, first) = world(&[]);
-    world.topology.set_cluster_version(version);
     let second = world.connect();
     exchange(
         &mut world,

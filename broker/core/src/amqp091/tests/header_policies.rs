@@ -9,13 +9,10 @@ use super::dead_letters::get;
 use super::exchange_types::assert_closed_to_users;
 use super::redelivery::requeue_delivery;
 use super::world::{World, publish_frames, short};
-use crate::definitions::{
-    ApplyTo, HOLDING_QUEUE, OPTIONS_SINCE, PolicyKey, PolicyKind, PolicyRow, changes,
-};
+use crate::definitions::{ApplyTo, HOLDING_QUEUE, PolicyKey, PolicyKind, PolicyRow, changes};
 
 fn world(pattern: &str, definition: FieldTable) -> (World, usize) {
     let mut world = World::new();
-    world.topology.set_cluster_version(OPTIONS_SINCE);
     let queue = changes::create_own_queue("/", HOLDING_QUEUE, ShardId(2));
     for write in queue.writes {
         if let Write::Put { row, value } = write {

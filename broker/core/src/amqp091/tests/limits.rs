@@ -7,13 +7,10 @@ use warren_protocol::preamble::PROTOCOL_HEADER;
 use warren_protocol::{FieldTable, ShortStr, Table};
 
 use super::world::{World, connection_close, short};
-use crate::definitions::{
-    OPTIONS_SINCE, ParameterKey, ParameterRow, UserKey, UserLimits, VhostLimits,
-};
+use crate::definitions::{ParameterKey, ParameterRow, UserKey, UserLimits, VhostLimits};
 
 fn world(vhost: VhostLimits, user: UserLimits) -> World {
     let mut world = World::new();
-    world.topology.set_cluster_version(OPTIONS_SINCE);
     let row = ParameterRow::new(vhost.to_table());
     world.put(ParameterKey::limits("/").encode(), row.encode());
     let mut row = world.topology.user("guest").expect("there").row.clone();

@@ -12,7 +12,7 @@ use super::external;
 use super::limits::open;
 use super::world::{World, publish_frames, short};
 use crate::client::State;
-use crate::definitions::{DefaultQuotas, QUOTAS_SINCE, Quota, Quotas, UserLimits, VhostLimits};
+use crate::definitions::{DefaultQuotas, Quota, Quotas, UserLimits, VhostLimits};
 use crate::operations::{limits, users};
 use crate::quotas::{Meters, Sharing, StoredBytes, Tenant};
 
@@ -32,7 +32,6 @@ impl Periods {
             periods.meters.insert(tenant, Arc::default());
         }
         world.endpoint_options().meters = Arc::new(periods.meters.clone());
-        world.topology.set_cluster_version(QUOTAS_SINCE);
         if limit.is_some() {
             set(world, quota, limit);
         }
@@ -256,13 +255,6 @@ fn connections_wait_for_their_rate_and_are_refused_beyond_five_seconds() {
         assert!(said.is_empty() && world.said(*client).is_empty());
         assert_eq!(wait(&mut world, *client, 1000), ["0 connection.open-ok()"]);
     }
-}
-
-#[test]
-fn quota_is_refused_until_all_nodes_are_upgraded() {
-    let limits = VhostLimits::of_table(&FieldTable::new().with("max-byte-rate", 1_i64));
-    let refused = limits::set_of_vhost(&World::new().topology, "/", limits);
-    assert!(refused.is_err_and(|it| it.to_string().starts_with("max-byte-rate is not supported")));
 }
 
 #[test]

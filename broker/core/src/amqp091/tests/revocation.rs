@@ -7,7 +7,7 @@ use warren_protocol::preamble::PROTOCOL_HEADER;
 
 use super::consumers::{basic_get, consume};
 use super::world::{HOME, World, short};
-use crate::definitions::{HashingAlgorithm, Owner, QueueKey, RowStore, UserKey, VhostKey};
+use crate::definitions::{Owner, QueueKey, RowStore, UserKey, VhostKey};
 use crate::endpoint::event::{Deletion, Event};
 use crate::operations::users::{self, Secret};
 use crate::topology::Topology;
@@ -80,13 +80,6 @@ fn password_change_closes_connections_only_on_request() {
     let client = world.connect();
     world.publish(client, 1, "q1", "x");
     assert!(world.said(client).is_empty());
-    // Nodes of the previous version would not close any connection.
-    world.topology.set_cluster_version(1);
-    let secret = Secret::new(HashingAlgorithm::Sha256, [3; 16], "guest").expect("a password");
-    let set = |disconnect| users::set_password(&world.topology, "guest", &secret, disconnect);
-    let refused = set(true).expect_err("is refused").to_string();
-    assert!(refused.contains("have been upgraded"), "{refused}");
-    assert!(set(false).is_ok());
 }
 
 #[test]

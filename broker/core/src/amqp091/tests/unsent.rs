@@ -7,7 +7,6 @@ use super::dead_letters::{get, world};
 use super::delivery_order::{consume, delivered, publish, quorum};
 use super::world::World;
 use crate::endpoint::event::Event;
-use crate::shard::input::UNSENT_SINCE;
 
 /// A node whose queue has a retry delay and one message.
 pub(crate) fn world_with_retries(queue: &str) -> World {
@@ -15,7 +14,6 @@ pub(crate) fn world_with_retries(queue: &str) -> World {
         .with("x-delayed-retry-type", "all")
         .with("x-delayed-retry-min", 50);
     let (mut world, client) = world(&[(queue, retried)]);
-    world.topology.set_cluster_version(UNSENT_SINCE);
     publish(&mut world, client, queue, "sent");
     world
 }
@@ -91,15 +89,4 @@ fn closed_channel_or_connection_counts_only_sent_messages() {
             assert_only_sent_message_counts(&mut world, "q", ending != "forced", end);
         }
     }
-}
-
-#[test]
-fn cluster_with_older_nodes_treats_unsent_messages_as_returned() {
-    let mut world = world_with_retries("q");
-    world.topology.set_cluster_version(UNSENT_SINCE - 1);
-    let client = consumer(&mut world);
-    end_during_delivery(&mut world, "q", |world| force_close(world, client));
-    assert!(!world.asked.concat().contains("Unsent"));
-    let other = world.connect();
-    assert!(get(&mut world, other, "q").is_none());
 }

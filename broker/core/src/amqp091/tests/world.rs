@@ -27,9 +27,9 @@ use crate::amqp091::Session;
 use crate::auth::external::Inquiry;
 use crate::client::{Client, ClientSession, SessionOptions};
 use crate::definitions::{
-    BindingKey, DestinationKind, ExchangeKey, ExchangeKind, ExchangeRow, IncarnationRow,
-    LOSSLESS_SINCE, Owner, PermissionKey, PermissionRow, QueueKey, QueueKind, QueueRow, UserKey,
-    UserRow, VhostKey, VhostRow,
+    BindingKey, DestinationKind, ExchangeKey, ExchangeKind, ExchangeRow, IncarnationRow, Owner,
+    PermissionKey, PermissionRow, QueueKey, QueueKind, QueueRow, UserKey, UserRow, VhostKey,
+    VhostRow,
 };
 use crate::dispatch::policy_updates::PolicyUpdates;
 use crate::dispatch::reply_address::ReplyAddress;
@@ -141,7 +141,6 @@ impl World {
             staged_topology: None,
             sweep: PolicyUpdates::default(),
         };
-        world.topology.set_cluster_version(LOSSLESS_SINCE);
         world.put(
             VhostKey { name: "/" }.encode(),
             VhostRow::default().encode(),

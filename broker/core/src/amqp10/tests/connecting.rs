@@ -17,8 +17,6 @@ fn failed_handshake_reports_its_cause() {
         "close unauthorized-access"
     );
     assert_eq!(rig.connect("guest", Some("broker.example"))[2], "begin");
-    rig.world.topology.set_cluster_version(PROTOCOLS_SINCE - 1);
-    assert_eq!(rig.connect("guest", None)[2], "close not-allowed");
 }
 
 #[test]

@@ -230,7 +230,7 @@ fn dynamic_source_receives_replies_until_it_is_detached() {
         );
         let reply = addressed(&rig.address, "", &data(b"a"));
         if let Some(address) = parse_address(&rig.address.as_bytes()["/queues/".len()..]) {
-            rig.world.enlist(address.within("/", PROTOCOLS_SINCE));
+            rig.world.enlist(address.within("/"));
         }
         rig.sender(0, "");
         assert_eq!(rig.transfer(0, &reply), ["accepted 0-0"]);

@@ -15,7 +15,7 @@ use super::Amqp10Session;
 use crate::amqp091::tests::world::World;
 use crate::auth::identity::Identity;
 use crate::endpoint::event::Event;
-use crate::protocol::{PROTOCOLS_SINCE, Protocol};
+use crate::protocol::Protocol;
 
 const NOTHING: [&str; 0] = [];
 const MANAGEMENT: u32 = 8;
@@ -40,8 +40,7 @@ struct Rig {
 
 impl Rig {
     fn unconnected() -> Self {
-        let mut world = World::new();
-        world.topology.set_cluster_version(PROTOCOLS_SINCE);
+        let world = World::new();
         let (message, address) = Default::default();
         Self {
             world,

@@ -18,9 +18,6 @@ use super::{
 use crate::message::{self, DEATHS, MessageParts};
 use crate::shard::effect::{DeathReason, OutgoingDeadLetter};
 
-/// The cluster version from which all nodes can read a short head.
-pub(super) const SHORT_HEADS_SINCE: u32 = 4;
-
 /// The headers that dead-lettering replaces or removes.
 const EDITED: [&str; 10] = [
     DEATHS,

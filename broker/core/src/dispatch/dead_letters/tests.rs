@@ -198,8 +198,8 @@ fn smallest_delay_is_negated_without_overflow() {
 }
 
 #[test]
-fn first_death_is_encoded_like_any_other_and_has_a_short_head_only_after_the_upgrade() {
-    let mut topology = topology(ExchangeKind::Fanout, &["q", "dead"]);
+fn first_death_is_encoded_like_any_other_and_has_a_short_head() {
+    let topology = topology(ExchangeKind::Fanout, &["q", "dead"]);
     let properties = Properties::EMPTY
         .edit()
         .content_type(ShortStr::from_static("text/plain"))
@@ -207,13 +207,11 @@ fn first_death_is_encoded_like_any_other_and_has_a_short_head_only_after_the_upg
         .expiration(ShortStr::from_static("5"))
         .message_id(ShortStr::from_static("17"))
         .finish();
-    for (properties, key, version) in [
-        (&properties[..], None, SHORT_HEADS_SINCE - 1),
-        (&properties[..], None, SHORT_HEADS_SINCE),
-        (&properties[..], Some(""), SHORT_HEADS_SINCE),
-        (&[][..], Some("other"), SHORT_HEADS_SINCE),
+    for (properties, key) in [
+        (&properties[..], None),
+        (&properties[..], Some("")),
+        (&[][..], Some("other")),
     ] {
-        topology.set_cluster_version(version);
         let parts = MessageParts {
             exchange: b"in",
             routing_key: b"key",
@@ -240,7 +238,7 @@ fn first_death_is_encoded_like_any_other_and_has_a_short_head_only_after_the_upg
             unreachable!("the definitions are there");
         };
         let is_short = FirstDeath::decode(head).is_some();
-        assert_eq!((is_short, *dropped), (version >= SHORT_HEADS_SINCE, 1));
+        assert_eq!((is_short, *dropped), (true, 1));
         let to = vec![queue_of(&topology, b"dead")];
         assert_eq!(sent(route, &dead), [(to, expected)]);
     }
@@ -249,8 +247,7 @@ fn first_death_is_encoded_like_any_other_and_has_a_short_head_only_after_the_upg
 #[test]
 fn message_gets_the_same_route_after_any_other_message_as_alone() {
     for kind in [ExchangeKind::Direct, ExchangeKind::Random] {
-        let mut topology = topology(kind, &["q", "a", "b"]);
-        topology.set_cluster_version(SHORT_HEADS_SINCE);
+        let topology = topology(kind, &["q", "a", "b"]);
         let message = |routing_key: &[u8], headers: &FieldTable| {
             let properties = Properties::EMPTY.edit().headers_from(headers).finish();
             let parts = MessageParts {
@@ -305,8 +302,7 @@ fn a_delayed_broadcast_is_divided_into_chunks() {
 
 #[test]
 fn native_part_survives_deaths_and_delays() {
-    let mut topology = topology(ExchangeKind::Delayed, &["from", "to"]);
-    topology.set_cluster_version(message::NATIVE_SINCE);
+    let topology = topology(ExchangeKind::Delayed, &["from", "to"]);
     let target = DeadLetterTarget {
         routing_key: Some(b"to"[..].into()),
         ..DeadLetterTarget::default()

@@ -11,7 +11,7 @@ use crate::endpoint::Endpoint;
 use crate::endpoint::context::StepContext;
 use crate::exception::Exception;
 use crate::ids::{MessageId, Token};
-use crate::shard::input::{Annotate, Input, Settle, UNSENT_SINCE, Verdict};
+use crate::shard::input::{Annotate, Input, Settle, Verdict};
 
 /// Waits until settlements are committed in the logs of their shards.
 #[derive(Debug)]
@@ -126,12 +126,11 @@ impl Endpoint {
         cx: &mut StepContext<'_, '_>,
     ) {
         self.settles.flush(cx.work);
-        let knows_unsent = cx.env.topology.cluster_version() >= UNSENT_SINCE;
         let (verdict, mut counting) = (Verdict::Requeue { failed }, Vec::new());
         for holding in numbers.iter().filter_map(|it| self.holders.get(*it)) {
             // Only quorum queues and AMQP 1.0 links make use of delivery counts.
             let counts = holding.counts || holding.has_link_credit;
-            if knows_unsent && counts && holding.stream.is_none() {
+            if counts && holding.stream.is_none() {
                 counting.push(holding);
             } else if !failed {
                 // The removal of the holder would requeue its messages as failed deliveries.

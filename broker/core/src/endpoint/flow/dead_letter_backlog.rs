@@ -9,7 +9,6 @@ use std::collections::BTreeSet;
 
 use warren_cluster_core::ids::Instant;
 
-use crate::definitions::LOSSLESS_SINCE;
 use crate::endpoint::Endpoint;
 use crate::endpoint::context::StepContext;
 use crate::exception::resource;
@@ -65,7 +64,7 @@ impl Endpoint {
         let random = self.random.next_u64();
         self.until_sample = SAMPLE_WEIGHT / 2 + random as u32 % SAMPLE_WEIGHT;
         let topology = cx.env.topology;
-        if self.is_draining || topology.cluster_version() < LOSSLESS_SINCE {
+        if self.is_draining {
             return;
         }
         let channel = self.channel_to_pause(channel);

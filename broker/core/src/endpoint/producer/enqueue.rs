@@ -8,7 +8,7 @@ use warren_cluster_core::ids::ShardId;
 use warren_protocol::{FieldValue, Properties, Table};
 
 use super::{Producer, Publish, routing};
-use crate::definitions::{HOLDING_QUEUE, LOSSLESS_SINCE};
+use crate::definitions::HOLDING_QUEUE;
 use crate::dispatch::dead_letters;
 use crate::dispatch::publish::ConfirmRun;
 use crate::dispatch::publish::OwnBatch;
@@ -16,7 +16,7 @@ use crate::endpoint::Endpoint;
 use crate::endpoint::context::StepContext;
 use crate::ids::QueueId;
 use crate::message::{self, MessageParts};
-use crate::shard::command::broadcast::{CHECKED_SINCE, chunk_queues, encode_chunk};
+use crate::shard::command::broadcast::{chunk_queues, encode_chunk};
 use crate::shard::command::{WhenFull, encode_enqueue, encode_migrated};
 use crate::topology::{Destination, PublishRules, Vhost};
 
@@ -200,7 +200,6 @@ impl Producer {
             endpoint.trace_publish(self.channel, parts, found, cx);
         }
         if found.len() > LOOKED_UP_CHUNKS_MAX * endpoint.options.broadcast_chunk_queues
-            && topology.cluster_version() >= CHECKED_SINCE
             && vhost.is_some_and(|vhost| !vhost.may_slow_or_hold())
         {
             // Looking up a million queues would block this thread. Leaders check them in chunks.
@@ -250,8 +249,7 @@ impl Producer {
 
         let wide = endpoint.options.broadcast_chunk_queues;
         let chunk = chunk_queues(wide, parts.encoded_len());
-        let is_grouped = alone.len() > 1 && cx.env.topology.cluster_version() >= CHECKED_SINCE;
-        let group = if is_grouped { chunk } else { 1 };
+        let group = if alone.len() > 1 { chunk } else { 1 };
         let batches = routing::batches(found, chunk)
             + routing::batches(alone, group)
             + u32::from(held.is_some());
@@ -332,8 +330,7 @@ impl Producer {
         let Chunking {
             parts, run, alone, ..
         } = chunking;
-        let is_legacy = cx.env.topology.cluster_version() < LOSSLESS_SINCE;
-        let when_full = if run.is_some() || is_legacy {
+        let when_full = if run.is_some() {
             WhenFull::Refuse
         } else {
             WhenFull::Discard
@@ -358,9 +355,6 @@ impl Producer {
                     .publisher
                     .push_own_batch((shard, alone), run, cx.work, write)
                     + 1;
-        }
-        if is_legacy && alone.may_be_refused {
-            endpoint.legacy_batches_end = self.batches_end;
         }
     }
 }

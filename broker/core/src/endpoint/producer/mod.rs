@@ -142,7 +142,7 @@ impl Producer {
             endpoint.charge_publish(&publish.parts(properties.as_bytes(), body), 0, cx.now);
         } else {
             routed.is_returned = publish.mandatory && routing.is_history_only();
-            let rewritten = routing.stored_properties(properties, cx);
+            let rewritten = routing.stored_properties(properties);
             let parts = publish.parts(rewritten.as_deref().unwrap_or(properties.as_bytes()), body);
             let (found, queues) = routing.found();
             // The other queues still get a refused message, but its confirm does not wait for them.
@@ -216,8 +216,7 @@ impl Endpoint {
         name: &[u8],
         cx: &StepContext<'_, '_>,
     ) -> Option<ReplyAddress> {
-        let version = cx.env.topology.cluster_version();
-        let address = reply_address::parse_address(name)?.within(self.vhost_name(), version);
+        let address = reply_address::parse_address(name)?.within(self.vhost_name());
         cx.env.replies.alive(address).then_some(address)
     }
 }

@@ -40,9 +40,7 @@ impl Endpoint {
     /// The batch has the publishes first, and then the trace copies.
     fn unconfirmed_batch(&self, number: u64) -> Option<(ShardId, UnconfirmedBatch)> {
         let (shard, lost) = self.publisher.unconfirmed(number)?;
-        // Leaders of earlier versions report a full `reject-publish` queue as a refusal.
-        let is_requested = lost.has_own_batch && number < self.legacy_batches_end;
-        let publishes = match is_requested || broken!("refusal_ignored") {
+        let publishes = match broken!("refusal_ignored") {
             true => 0,
             false => lost.publishes,
         };

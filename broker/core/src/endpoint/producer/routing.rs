@@ -8,7 +8,7 @@ use warren_protocol::{Properties, Property};
 use super::Publish;
 use crate::auth::access::{Access, AccessCache, Resource};
 use crate::auth::need::Need;
-use crate::definitions::{ExchangeKind, LOSSLESS_SINCE};
+use crate::definitions::ExchangeKind;
 use crate::endpoint::Endpoint;
 use crate::endpoint::context::StepContext;
 use crate::endpoint::permissions::{Exemptions, Principal};
@@ -140,18 +140,10 @@ impl Routing {
         (self.buffer.destinations(), &mut self.queues)
     }
 
-    /// The properties to store, if they differ from the published ones: `BCC` is hidden, or removed
-    /// while a node of the cluster would deliver it.
-    pub(crate) fn stored_properties(
-        &self,
-        properties: Properties<'_>,
-        cx: &StepContext<'_, '_>,
-    ) -> Option<Vec<u8>> {
+    /// The properties to store, if they differ from the published ones: `BCC` is hidden.
+    pub(crate) fn stored_properties(&self, properties: Properties<'_>) -> Option<Vec<u8>> {
         if !self.buffer.has_bcc() || !properties.has(Property::Headers) {
             return None;
-        }
-        if cx.env.topology.cluster_version() < LOSSLESS_SINCE {
-            return message::without_bcc(properties);
         }
         Some(message::hiding_bcc(properties.as_bytes().to_vec(), true))
     }

@@ -70,13 +70,6 @@ fn refused_connect_gets_the_matching_code() {
 }
 
 #[test]
-fn mqtt_is_refused_until_all_nodes_are_upgraded() {
-    let mut rig = Rig::new();
-    rig.world = crate::amqp091::tests::world::World::new();
-    rig.expect_refusal(clean(V311, "c"), 0x88);
-}
-
-#[test]
 fn vhost_is_selected_by_user_name_then_certificate_then_port() {
     let mut rig = Rig::new();
     for (name, key, vhost) in [

@@ -109,17 +109,13 @@ fn waiting_message_expires_or_arrives_with_its_remaining_time() {
 }
 
 #[test]
-fn slow_subscriber_loses_old_messages_and_each_is_counted() {
+fn slow_subscriber_of_a_clean_session_is_disconnected_when_its_queue_overflows() {
     let mut rig = Rig::new();
     rig.world.endpoint_options().window.messages = 4;
     (rig.options.prefetch, rig.options.clean_queue_messages_max) = (1, 5);
     let client = rig.subscriber(clean(V311, "c"), "t", 1);
     rig.inject(&[message("t", "x", 1); 50]);
-    for id in (1..=4).chain(46..=50) {
-        rig.expect(client, &[&format!("t=x q1 #{id}")]);
-        rig.puback(client, id);
-    }
-    assert_eq!(discards(&mut rig.world, client), [(Discard::MaxLength, 41)]);
+    rig.expect(client, &["t=x q1 #1", "closed"]);
 }
 
 #[test]

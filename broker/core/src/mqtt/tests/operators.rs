@@ -2,7 +2,7 @@
 
 use super::rig::*;
 use crate::client::Direction;
-use crate::definitions::mqtt::{CLIENT_ID_BYTES_MAX, DEVICES_SINCE};
+use crate::definitions::mqtt::CLIENT_ID_BYTES_MAX;
 use crate::definitions::{ClientRule, RuleKind, Selector};
 use crate::mqtt::inspect::{self, IdRange};
 use crate::operations::client_rules::{self, BAN_SECONDS_MAX, TRACES_MAX, WIDE_BANS_PER_VHOST_MAX};
@@ -18,7 +18,6 @@ const ALL: IdRange<'static> = IdRange {
 
 fn rig() -> Rig {
     let mut rig = Rig::new();
-    rig.world.topology.set_cluster_version(DEVICES_SINCE);
     rig.world.endpoint_options().clock = || NOW;
     rig
 }
@@ -123,11 +122,6 @@ fn rules_have_limits_and_expired_ones_make_room() {
     };
     assert!(rig.set(&endless).is_err());
     assert!(rig.set(&rule(RuleKind::Trace, "user", "a")).is_err());
-}
-
-#[test]
-fn rule_is_refused_while_an_older_node_would_ignore_it() {
-    assert!(Rig::new().set(&rule(RuleKind::Ban, "user", "a")).is_err());
 }
 
 #[test]

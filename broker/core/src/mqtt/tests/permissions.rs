@@ -9,7 +9,6 @@ use crate::amqp091::tests::external::{answer, remote_user, review, token};
 use crate::amqp091::tests::world::{publish_frames, short};
 use crate::auth::external::{Decision, Inquiry};
 use crate::auth::identity::Identity;
-use crate::definitions::mqtt::WILL_CONTROL_SINCE;
 use crate::definitions::{
     ApplyTo, OptionalCheck, ParameterKey, ParameterRow, PermissionKey, PermissionRow, PolicyKey,
     PolicyKind, PolicyRow, TopicPermissionKey, TopicPermissionRow, UserKey,
@@ -352,7 +351,6 @@ fn group_needs_a_permission_and_has_a_limit_only_if_the_check_is_on() {
 fn delayed_will_of_a_remote_user_is_cancelled_by_its_review() {
     for (is_denied, wills) in [(false, &["state="][..]), (true, &[])] {
         let mut rig = rig();
-        rig.world.topology.set_cluster_version(WILL_CONTROL_SINCE);
         let watcher = rig.subscriber(clean(V5, "w"), "#", 0);
         let client = rig.accept(V5);
         rig.world.session(client).trust(remote_user());

@@ -4,7 +4,7 @@ use bytes::{Bytes, BytesMut};
 use warren_cluster_core::batch::Batch;
 
 use super::rig::*;
-use crate::definitions::mqtt::{StoreName, WILL_CONTROL_SINCE, client_hash};
+use crate::definitions::mqtt::{StoreName, client_hash};
 use crate::dispatch::mqtt_restore::{SessionRestorer, marked_as_restored};
 use crate::dispatch::wills;
 use crate::dispatch::work::Item;
@@ -13,12 +13,6 @@ use crate::message::MessageParts;
 use crate::message::native::MqttPart;
 use crate::shard::backup::{MessageState, Restore, encode_restore};
 use crate::shard::mqtt::SessionRecord;
-
-fn rig() -> Rig {
-    let mut rig = Rig::new();
-    rig.world.topology.set_cluster_version(WILL_CONTROL_SINCE);
-    rig
-}
 
 /// A retained message of the client `d` for the topic `state`, or its will with this delay.
 fn saved(body: &str, delay: u32) -> Bytes {
@@ -37,7 +31,7 @@ fn saved(body: &str, delay: u32) -> Bytes {
         native: &native,
         body: body.as_bytes(),
     };
-    wills::encode(&parts, delay, (None, "d"), WILL_CONTROL_SINCE).message
+    wills::encode(&parts, delay, (None, "d")).message
 }
 
 fn restore(rig: &mut Rig, store: StoreName, messages: &[Bytes]) {
@@ -86,7 +80,7 @@ fn restore_session(rig: &mut Rig, expiry: u32, will_delay: u32, had_queue: bool)
 
 #[test]
 fn restored_retained_message_reaches_only_connected_subscribers() {
-    let mut rig = rig();
+    let mut rig = Rig::new();
     let connected = [clean(V5, "a"), persistent("b")].map(|it| rig.subscriber(it, "state", 0));
     let member = rig.subscriber(clean(V5, "m"), "$share/g/state", 0);
     let offline = rig.subscriber(persistent("c"), "state", 0);
@@ -106,7 +100,7 @@ fn restored_retained_message_reaches_only_connected_subscribers() {
 fn restored_will_is_published_unless_its_client_has_returned() {
     for (has_returned, wills) in [(false, &["state=offline"][..]), (true, &[])] {
         for expiry in [0, 60] {
-            let mut rig = rig();
+            let mut rig = Rig::new();
             let monitor = rig.subscriber(clean(V5, "m"), "state", 0);
             if has_returned {
                 rig.connect(clean(V5, "d"));
@@ -120,7 +114,7 @@ fn restored_will_is_published_unless_its_client_has_returned() {
 #[test]
 fn restored_will_keeps_its_delay_in_which_its_client_can_return() {
     for (returns, wills) in [(false, &["state=offline"][..]), (true, &[])] {
-        let mut rig = rig();
+        let mut rig = Rig::new();
         let monitor = rig.subscriber(clean(V5, "m"), "state", 0);
         restore_session(&mut rig, 60, 5, false);
         rig.expect(monitor, &[]);
@@ -135,7 +129,7 @@ fn restored_will_keeps_its_delay_in_which_its_client_can_return() {
 
 #[test]
 fn session_whose_queue_is_not_restored_is_not_present() {
-    let mut rig = rig();
+    let mut rig = Rig::new();
     rig.connect(clean(V5, "other"));
     restore_session(&mut rig, 60, 0, true);
     rig.connect(persistent("d"));

@@ -12,7 +12,6 @@ pub(super) use warren_protocol::mqtt::{
 
 pub(super) use crate::amqp091::tests::discards::{discards, levels};
 use crate::amqp091::tests::world::World;
-use crate::definitions::mqtt::MQTT_SINCE;
 pub(super) use crate::discards::Discard;
 pub(super) use crate::endpoint::event::Event;
 use crate::mqtt::{MqttOptions, MqttSession, MqttTransport};
@@ -87,8 +86,7 @@ pub(super) fn retained<'a>(topic: &'a str, payload: &'a str, level: u8) -> Publi
 
 impl Rig {
     pub(super) fn new() -> Self {
-        let mut world = World::new();
-        world.topology.set_cluster_version(MQTT_SINCE);
+        let world = World::new();
         Self {
             world,
             options: MqttOptions::default(),

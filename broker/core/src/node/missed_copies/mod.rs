@@ -30,8 +30,6 @@ use crate::endpoint::event::Event;
 use crate::ids::{QueueId, SessionId};
 use crate::topology::Topology;
 
-/// The first cluster version whose nodes act on reports of missed copies.
-const MISSED_COPIES_SINCE: u32 = 5;
 /// The session id in the tickets of reports. No real session has it.
 const REPORTER: SessionId = SessionId(u64::MAX - 1);
 
@@ -172,7 +170,7 @@ impl Step<'_> {
     fn handle_gap(&mut self, gap: &Gap) {
         let to = Receivers::of(&gap.copies, &self.topology);
         let is_passed_on = gap.is_refused && (to.has_refusing || to.has_shared);
-        if !is_passed_on && self.topology.cluster_version() >= MISSED_COPIES_SINCE {
+        if !is_passed_on {
             self.close_owners(gap.router, to.guaranteed.into_iter());
         }
     }

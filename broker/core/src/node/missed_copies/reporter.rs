@@ -15,7 +15,7 @@ use warren_cluster_core::rows::{Precondition, Transaction, WaitFor};
 
 use super::receivers::Receivers;
 use super::report::{self, QUEUES_MAX, Report, Status};
-use super::{MISSED_COPIES_SINCE, REPORTER, Step};
+use super::{REPORTER, Step};
 use crate::definitions::{IncarnationRow, NodeIncarnation};
 use crate::dispatch::work::Ticket;
 use crate::ids::QueueId;
@@ -103,7 +103,6 @@ impl Reporter {
             && !is_in_doubt
             && !to.has_shared
             && self.waiting.len() < WAITING_MAX
-            && step.topology.cluster_version() >= MISSED_COPIES_SINCE
             && !broken!("publisher_bears_subscriber_failure")
     }
 

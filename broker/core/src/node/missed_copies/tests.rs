@@ -29,7 +29,6 @@ struct Rig {
 impl Rig {
     fn new(arguments: FieldTable) -> Self {
         let mut world = World::new();
-        world.topology.set_cluster_version(MISSED_COPIES_SINCE);
         let owner = world.connect();
         let session = world.session(owner).id();
         let model = world.topology.queues().next().expect("has queues");
@@ -194,16 +193,11 @@ fn queue_that_a_client_has_declared_gets_no_early_confirm() {
 }
 
 #[test]
-fn full_queue_shared_queue_and_older_cluster_still_refuse() {
+fn full_queue_and_shared_queue_still_refuse() {
     let full = Rig::new(marked(FieldTable::new(), true).with("x-overflow", "reject-publish"));
     let mut shared = Rig::subscriber(true);
     shared.queue = shared.world.queue("shared", 1);
-    let mut older = Rig::subscriber(true);
-    older
-        .world
-        .topology
-        .set_cluster_version(MISSED_COPIES_SINCE - 1);
-    for mut rig in [full, shared, older] {
+    for mut rig in [full, shared] {
         assert_eq!(rig.report(1, Progress::Late), []);
         assert_eq!(rig.report(1, Progress::Refused), [REFUSED]);
         assert!(!rig.is_closed());

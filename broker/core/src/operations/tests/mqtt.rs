@@ -4,9 +4,7 @@ use warren_cluster_core::ids::Instant;
 
 use super::*;
 use crate::definitions::changes::create_own_queue;
-use crate::definitions::mqtt::{
-    MARKER, MQTT_SINCE, MqttLimits, StoreLayout, WIDE_LAYOUT_SINCE, session_queue,
-};
+use crate::definitions::mqtt::{MARKER, MqttLimits, StoreLayout, session_queue};
 
 const SHARE: &str = "mqtt-share-group/a";
 
@@ -26,19 +24,21 @@ fn members() -> Operation {
     declare
 }
 
-fn upgraded() -> World {
-    let mut world = World::new();
-    world.topology.set_cluster_version(MQTT_SINCE);
-    world
+/// The limit on sessions decides the layout of new stores.
+fn prefer(topology: &mut Topology, layout: StoreLayout) {
+    let sessions = match layout {
+        StoreLayout::Narrow => 100,
+        StoreLayout::Wide => 1_000_000,
+    };
+    topology.set_mqtt_limits(MqttLimits {
+        sessions,
+        ..MqttLimits::default()
+    });
 }
 
 #[test]
-fn stores_wait_for_the_upgrade_and_share_their_shards_with_their_sessions() {
-    assert_eq!(
-        refused(World::new().run(1, Operation::DeclareMqttStores)).0,
-        406
-    );
-    let mut world = upgraded();
+fn stores_share_their_shards_with_their_sessions() {
+    let mut world = World::new();
     for id in ["a", "b", "c", "d", "e"] {
         assert_eq!(world.run(1, Operation::DeclareMqttStores), Ok(Answer::Done));
         let name = declared(world.run(1, marked(&format!("mqtt-subscription-{id}qos1"))));
@@ -46,7 +46,7 @@ fn stores_wait_for_the_upgrade_and_share_their_shards_with_their_sessions() {
         let queue = vhost.queue(name.as_bytes()).expect("is declared");
         let store = vhost.session_store(id.as_bytes());
         assert_eq!(store.map(|it| it.row.shard), Some(queue.row.shard));
-        assert_eq!(vhost.own_queues().count(), 17);
+        assert_eq!(vhost.own_queues().count(), 65);
         let limit = MqttLimits::default().queued_messages;
         assert_eq!(world.topology.options(queue).max_length, Some(limit));
     }
@@ -54,13 +54,10 @@ fn stores_wait_for_the_upgrade_and_share_their_shards_with_their_sessions() {
 
 #[test]
 fn vhost_keeps_the_stores_that_it_got_at_its_first_connection() {
-    for (version, layout) in [
-        (MQTT_SINCE, StoreLayout::Narrow),
-        (WIDE_LAYOUT_SINCE, StoreLayout::Wide),
-    ] {
+    for layout in StoreLayout::ALL {
         let mut world = World::new();
-        for version in [version, WIDE_LAYOUT_SINCE] {
-            world.topology.set_cluster_version(version);
+        for preferred in [layout, StoreLayout::Wide] {
+            prefer(&mut world.topology, preferred);
             assert_eq!(world.run(1, Operation::DeclareMqttStores), Ok(Answer::Done));
         }
         let vhost = world.vhost();
@@ -84,14 +81,13 @@ fn vhost_without_stores_gets_the_layout_of_its_imported_sessions() {
                 &create_own_queue("/", &session_queue(id), shard),
             );
         }
-        world.topology.set_cluster_version(WIDE_LAYOUT_SINCE);
         assert_eq!(world.topology.choose_mqtt_layout("/", &chooser), layout);
     }
 }
 
 #[test]
 fn shared_queue_is_deleted_with_the_queue_of_its_last_member() {
-    let mut world = upgraded();
+    let mut world = World::new();
     assert_eq!(refused(world.run(1, marked(SHARE))).0, 404);
     assert_eq!(world.run(1, members()), Ok(Answer::Done));
     let sessions = [("q1", false), ("q2", true)];
@@ -115,7 +111,7 @@ fn shared_queue_is_deleted_with_the_queue_of_its_last_member() {
 
 #[test]
 fn queues_that_only_have_the_names_of_mqtt_are_neither_limited_nor_deleted() {
-    let mut world = upgraded();
+    let mut world = World::new();
     for name in [SHARE, "mqtt-subscription-aqos1"] {
         declared(world.run(1, queue(name, true, false)));
     }
@@ -134,7 +130,7 @@ fn queues_that_only_have_the_names_of_mqtt_are_neither_limited_nor_deleted() {
 
 #[test]
 fn unbound_group_and_session_queue_are_cleaned_up_after_the_grace_period() {
-    let mut world = upgraded();
+    let mut world = World::new();
     let unmarked = queue("mqtt-subscription-bqos1", true, false);
     for operation in [
         Operation::DeclareMqttStores,
@@ -163,7 +159,6 @@ fn unbound_group_and_session_queue_are_cleaned_up_after_the_grace_period() {
 #[test]
 fn low_limit_on_sessions_is_shared_by_few_stores() {
     let mut topology = World::new().topology;
-    topology.set_cluster_version(WIDE_LAYOUT_SINCE);
     let layouts = [100, 1_000_000].map(|sessions| {
         topology.set_mqtt_limits(MqttLimits {
             sessions,
@@ -175,7 +170,7 @@ fn low_limit_on_sessions_is_shared_by_few_stores() {
 }
 
 #[test]
-fn session_queue_and_stores_that_are_declared_across_an_upgrade_agree_on_the_shard() {
+fn session_queue_and_stores_that_are_declared_with_different_limits_agree_on_the_shard() {
     fn with_64_shards(topology: &Topology) -> OperationContext<'_> {
         OperationContext {
             shards: &64,
@@ -190,14 +185,15 @@ fn session_queue_and_stores_that_are_declared_across_an_upgrade_agree_on_the_sha
         session: None,
     };
     for (first_planned, first_committed) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
-        let mut world = upgraded();
+        let mut world = World::new();
+        prefer(&mut world.topology, StoreLayout::Narrow);
         let mut operations = [queue(name, true, false), Operation::DeclareMqttStores];
         operations.rotate_left(first_planned);
         let mut started = operations.map(|operation| {
             let mut work = Work::default();
             let context = with_64_shards(&world.topology);
             let progress = Control::start(operation, &actor, &context, Token(7), &mut work);
-            world.topology.set_cluster_version(WIDE_LAYOUT_SINCE);
+            prefer(&mut world.topology, StoreLayout::Wide);
             (progress, work)
         });
         started.rotate_left(first_committed);

@@ -41,14 +41,9 @@ pub use query::{IdRange, MessageState, Query, QueueContents, Response, Run, Save
 pub use serve::LEASE_MILLIS;
 pub(super) use serve::{READ_BYTES, READ_MESSAGES, Serving};
 
-/// The cluster version from which all nodes know the commands and queries of message backups.
-pub const MESSAGE_BACKUPS_SINCE: u32 = 3;
-/// The cluster version from which leaders answer [`Query::Contents`], and from which a purge lets a
-/// queue receive the messages of a backup again.
-pub const RESTORE_CHECKS_SINCE: u32 = 4;
-/// The cluster version from which leaders send a body once for several queues, and from which all
-/// nodes can read a backup that stores it once.
-pub const SHARED_BODIES_SINCE: u32 = 5;
+/// The cluster version from which a purge lets a queue receive the messages of a backup again.
+/// Older log entries are applied by the earlier rule.
+pub(super) const RESTORE_CHECKS_SINCE: u32 = 4;
 /// The cluster version from which neither `x-expires` nor `drop-head` removes the messages that a
 /// restore adds.
 pub const LOSSLESS_RESTORES_SINCE: u32 = 6;

@@ -18,13 +18,12 @@ pub enum Query {
     Read {
         backup: u64,
         ranges: Vec<IdRange>,
-        /// The response may use [`SavedMessage::copy_of`]. Needs [`super::SHARED_BODIES_SINCE`].
+        /// The response may use [`SavedMessage::copy_of`].
         shares_bodies: bool,
     },
     /// Asks for each queue's latest id from a source. Answered by [`Response::Restored`].
     Restored(Vec<(QueueId, u64)>),
-    /// Asks how many messages queues hold. Answered by [`Response::Contents`]. Needs
-    /// [`super::RESTORE_CHECKS_SINCE`].
+    /// Asks how many messages queues hold. Answered by [`Response::Contents`].
     Contents(Vec<QueueId>),
     /// Keeps the shard's queues from expiring for one lease. Answered by an empty
     /// [`Response::Restored`]. Needs [`super::LOSSLESS_RESTORES_SINCE`].

@@ -9,9 +9,6 @@ use super::{
 use crate::ids::QueueId;
 use crate::message::MessageParts;
 
-/// From this cluster version on, queues that can refuse a publish share its command.
-pub(crate) const CHECKED_SINCE: u32 = 4;
-
 /// The number of queues in a logged shard above which a message is a broadcast, which is delivered
 /// as bulk work.
 pub(crate) const BROADCAST_QUEUES: usize = 16;

@@ -22,7 +22,6 @@ const EXAMINED_MAX: usize = 512;
 /// The cost of reading a key's entry, in examined keys.
 const ENTRY_COST: usize = 4;
 
-/// Queries need cluster version 5.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Query {
     /// The sessions after a client id whose ids match a [`glob`] pattern.

@@ -72,7 +72,6 @@ pub enum MqttRequest {
         record: Bytes,
     },
     /// Deletes the will of an offline session, unless a connection with a newer ticket has set it.
-    /// It needs cluster version 5.
     CancelWill {
         client_id: Bytes,
         ticket: u64,
@@ -80,8 +79,7 @@ pub enum MqttRequest {
     /// An operator's query. Answered by [`MqttReply::Listing`].
     Inspect(Query),
     /// Disconnects a client for an operator, as if its connection were lost. The reply is
-    /// [`EndReason::TakenOver`] if a connection with a newer ticket has taken the session. It needs
-    /// cluster version 5.
+    /// [`EndReason::TakenOver`] if a connection with a newer ticket has taken the session.
     Evict {
         client_id: Bytes,
         ticket: u64,
@@ -254,7 +252,7 @@ impl<'a> SessionRecord<'a> {
     }
 }
 
-/// A will from a backup, on its way to its session store. It needs cluster version 5.
+/// A will from a backup, on its way to its session store.
 ///
 /// The routing key is the client id, and the body is the will. Native part: tag u8, delay u32.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -1,4 +1,4 @@
-//! The log commands that only streams have. They need cluster version 3.
+//! The log commands that only streams have.
 //!
 //! Layout, little endian: the tag, the queue id, a kind byte, and the fields of that kind.
 

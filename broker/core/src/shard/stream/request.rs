@@ -115,7 +115,6 @@ pub struct Read {
     pub filter: Option<Arc<Filter>>,
     pub source: Source,
     /// Allows the answer `Runs`, which ignores `messages` and can exceed `bytes` by one block.
-    /// Needs cluster version 5.
     pub accepts_runs: bool,
 }
 

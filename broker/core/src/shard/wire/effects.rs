@@ -1,6 +1,6 @@
 //! Encodes the effects for the sessions of another node.
 //!
-//! From cluster version 4, one message can contain several effects in sequence. A delivery with the
+//! One message can contain several effects in sequence. A delivery with the
 //! same contents as the previous delivery then omits them, so the consumers of a broadcast share
 //! one body on the link and in the receiver's memory.
 

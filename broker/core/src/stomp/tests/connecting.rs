@@ -86,18 +86,6 @@ fn passcode_of_an_external_user_is_checked_once_and_literally() {
 }
 
 #[test]
-fn protocol_is_refused_until_all_nodes_are_upgraded() {
-    let mut node = Node {
-        world: World::new(),
-        stomp: StompOptions::default(),
-    };
-    assert_eq!(
-        refusal(&mut node, |_| {}, "CONNECT"),
-        "STOMP 1.0 is refused until all nodes are upgraded"
-    );
-}
-
-#[test]
 fn anonymous_login_obeys_loopback_users_and_can_be_disabled() {
     let mut node = Node::new();
     let remote: fn(&mut Client) = |it| it.endpoint.peer.address = [192, 0, 2, 1].into();

@@ -201,34 +201,23 @@ fn reported_gap_closes_only_subscribers_whose_bindings_the_router_lacks() {
 }
 
 #[test]
-fn slow_subscriber_keeps_only_its_newest_messages() {
-    let since = crate::stomp::queues::NAMED_LIMITS_SINCE;
-    for (limit, version, next) in [
-        ("", since - 1, "d"),
-        ("|x-queue-name:named", since - 1, "b"),
-        ("|x-max-length:2", since, "c"),
-    ] {
-        let mut node = Node::new();
-        node.world.topology.set_cluster_version(version);
-        node.stomp.backlog_messages_max = 1;
-        let client = node.client();
-        let subscribe =
-            format!("SUBSCRIBE|destination:/topic/t|ack:client|prefetch-count:1{limit}");
-        assert_eq!(node.ask(client, &[&subscribe]), NOTHING);
-        let first = node.one(client, "SEND|destination:/topic/t||a");
-        for body in ["b", "c", "d"] {
-            node.ask(client, &[&format!("SEND|destination:/topic/t||{body}")]);
-        }
-        let ack = format!("ACK|id:{}", header(&first, "ack"));
-        assert_eq!(node.brief(client, &[&ack]), [next]);
+fn slow_subscriber_with_its_own_limit_keeps_only_its_newest_messages() {
+    let mut node = Node::new();
+    node.stomp.backlog_messages_max = 1;
+    let client = node.client();
+    let subscribe = "SUBSCRIBE|destination:/topic/t|ack:client|prefetch-count:1|x-max-length:2";
+    assert_eq!(node.ask(client, &[subscribe]), NOTHING);
+    let first = node.one(client, "SEND|destination:/topic/t||a");
+    for body in ["b", "c", "d"] {
+        node.ask(client, &[&format!("SEND|destination:/topic/t||{body}")]);
     }
+    let ack = format!("ACK|id:{}", header(&first, "ack"));
+    assert_eq!(node.brief(client, &[&ack]), ["c"]);
 }
 
 #[test]
 fn redeclaration_ignores_the_default_limits_of_a_named_queue() {
     let mut node = Node::new();
-    let since = crate::stomp::queues::NAMED_LIMITS_SINCE;
-    node.world.topology.set_cluster_version(since);
     let topic = "/topic/t|x-queue-name:named";
     let plain = "/queue/named|durable:false|auto-delete:true";
     for (limit, destination) in [(1, topic), (2, topic), (2, plain)] {
@@ -243,8 +232,6 @@ fn redeclaration_ignores_the_default_limits_of_a_named_queue() {
 fn subscriber_that_acknowledges_is_disconnected_at_a_default_limit() {
     for name in ["", "|x-queue-name:named"] {
         let mut node = Node::new();
-        let since = crate::stomp::queues::NAMED_LIMITS_SINCE;
-        node.world.topology.set_cluster_version(since);
         node.stomp.backlog_messages_max = 1;
         let client = node.client();
         let subscribe = format!("SUBSCRIBE|destination:/topic/t|ack:client|prefetch-count:1{name}");

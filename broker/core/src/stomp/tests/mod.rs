@@ -13,7 +13,7 @@ use std::sync::Arc;
 use super::{StompOptions, StompSession};
 use crate::amqp091::tests::world::World;
 use crate::client::Client;
-use crate::protocol::{PROTOCOLS_SINCE, Protocol};
+use crate::protocol::Protocol;
 
 const NOTHING: [&str; 0] = [];
 
@@ -38,8 +38,7 @@ impl DerefMut for Node {
 
 impl Node {
     fn new() -> Self {
-        let (mut world, stomp) = (World::new(), StompOptions::default());
-        world.topology.set_cluster_version(PROTOCOLS_SINCE);
+        let (world, stomp) = (World::new(), StompOptions::default());
         Self { world, stomp }
     }
 

@@ -12,13 +12,11 @@ fn failed_login_or_open_ends_the_connection_with_its_code() {
         Code::AUTHENTICATION_FAILED
     ));
     assert!(node.world.session(client).is_finished());
-    for (version, vhost) in [(5, "closed"), (4, "/")] {
-        node.world.topology.set_cluster_version(version);
-        let client = node.socket();
-        node.log_in(client, "guest", "guest");
-        node.expect(client, &Frame::Open { id: 1, vhost }, Code::VHOST_REFUSED);
-        assert!(node.world.session(client).is_finished());
-    }
+    let client = node.socket();
+    node.log_in(client, "guest", "guest");
+    let vhost = "closed";
+    node.expect(client, &Frame::Open { id: 1, vhost }, Code::VHOST_REFUSED);
+    assert!(node.world.session(client).is_finished());
 }
 
 /// The Java client would not reconnect after a `Close` frame.

@@ -15,7 +15,7 @@ use warren_protocol::stream::{
 
 use super::StreamSession;
 use crate::amqp091::tests::world::World;
-use crate::protocol::{Protocol, STREAM_PROTOCOL_SINCE};
+use crate::protocol::Protocol;
 
 const NOTHING: [&str; 0] = [];
 
@@ -26,8 +26,7 @@ struct Node {
 impl Node {
     /// A node with the stream `s`, and a client.
     fn start() -> (Self, usize) {
-        let mut world = World::new();
-        world.topology.set_cluster_version(STREAM_PROTOCOL_SINCE);
+        let world = World::new();
         let mut node = Self { world };
         let client = node.client("guest");
         node.expect(client, &create("s", &[]), Code::OK);

@@ -3,7 +3,7 @@
 mod memory;
 mod rig;
 
-use warren_broker_model::definitions::links::{Component, LINKS_SINCE};
+use warren_broker_model::definitions::links::Component;
 use warren_broker_model::definitions::{
     BindingKey, DestinationKind, QueueKey, QueueKind, QueueRow,
 };
@@ -267,18 +267,6 @@ fn idle_exchange_link_notices_a_deleted_upstream_exchange_and_binds_it_again() {
 }
 
 #[test]
-fn rename_before_the_state_is_durable_names_the_old_queue_in_the_log() {
-    let mut rig = defined(shovel("src-exchange", "in"));
-    rig.topology.set_cluster_version(LINKS_SINCE);
-    rig.store_failure = Some(Stored::Volatile);
-    rig.start();
-    rig.link().set_cluster_name("renamed".to_owned());
-    rig.stop();
-    assert!(has_warned(&rig, "its queue 'shovel: in -> home:/:s'"));
-    assert_eq!(rig.source.queues.len(), 1);
-}
-
-#[test]
 fn link_with_a_new_address_keeps_its_old_queue_and_names_it_in_the_log() {
     let other_login = "amqp://user:password@source";
     for (uri, warns) in [(other_login, false), ("amqp://other", true)] {
@@ -377,7 +365,7 @@ fn shovel_from_a_local_auto_delete_queue_stays_on_its_node() {
         let key = QueueKey { vhost, name }.encode();
         put(&mut rig.topology, key, row.encode());
         rig.start();
-        assert_eq!(rig.link().prefers_to_stay(true), auto_delete);
+        assert_eq!(rig.link().prefers_to_stay(), auto_delete);
     }
 }
 

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use bytes::{Buf as _, BytesMut};
 use warren_broker_model::definitions::links::Component;
 use warren_broker_model::definitions::{
-    ApplyTo, BindingKey, DestinationKind, LINK_STATE_SINCE, LinkState, ParameterRow, PolicyKey,
-    PolicyKind, PolicyRow, VhostKey, VhostRow,
+    ApplyTo, BindingKey, DestinationKind, LinkState, ParameterRow, PolicyKey, PolicyKind,
+    PolicyRow, VhostKey, VhostRow,
 };
 use warren_broker_model::topology::Topology;
 use warren_cluster_core::ids::{Instant, Now, Time};
@@ -249,7 +249,6 @@ pub(super) struct Rig {
 impl Rig {
     pub(super) fn new() -> Self {
         let mut topology = Topology::new(0);
-        topology.set_cluster_version(LINK_STATE_SINCE);
         let vhost = VhostKey { name: "/" }.encode();
         put(&mut topology, vhost, VhostRow::default().encode());
         Self {

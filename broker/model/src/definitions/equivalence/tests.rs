@@ -7,7 +7,7 @@ use warren_protocol::ShortString;
 use warren_protocol::table::FieldTable;
 
 use super::*;
-use crate::definitions::{ExchangeKind, OPTIONS_SINCE, Owner, arguments};
+use crate::definitions::{ExchangeKind, Owner, arguments};
 
 fn wanted(flags: &str, arguments: FieldTable) -> DeclareQueue {
     DeclareQueue {
@@ -196,12 +196,7 @@ fn exchange_redeclaration_must_match_the_existing_exchange() {
 
 /// Validates the declaration of a new queue with these arguments.
 fn check_new(flags: &str, arguments: FieldTable) -> Result<QueueKind, (ReplyCode, String)> {
-    let result = arguments::check_queue(
-        "/",
-        QueueKind::Classic,
-        &wanted(flags, arguments),
-        OPTIONS_SINCE,
-    );
+    let result = arguments::check_queue("/", QueueKind::Classic, &wanted(flags, arguments));
     result.map_err(|error| (error.code, error.text))
 }
 
@@ -293,24 +288,12 @@ fn arguments_are_refused_or_accepted_but_never_ignored() {
         "x-max-length-bytes",
         "x-max-priority",
     ] {
-        let arguments = || none().with(key, 10);
-        assert_eq!(check_new("d", arguments()), Ok(QueueKind::Classic));
-        let wanted = wanted("d", arguments());
-        let refused = arguments::check_queue("/", QueueKind::Classic, &wanted, OPTIONS_SINCE - 1);
-        let text = "argument 'KEY' is not supported until all nodes of the cluster have been \
-                    upgraded";
-        let text = text.replace("KEY", key);
-        assert_eq!(
-            refused,
-            Err(Exception::new(ReplyCode::NotImplemented, text))
-        );
+        let arguments = none().with(key, 10);
+        assert_eq!(check_new("d", arguments), Ok(QueueKind::Classic));
     }
     let active = |value: bool| none().with("x-single-active-consumer", value);
     for value in [true, false] {
         assert_eq!(check_new("d", active(value)), Ok(QueueKind::Classic));
-        let wanted = wanted("d", active(value));
-        let old = arguments::check_queue("/", QueueKind::Classic, &wanted, OPTIONS_SINCE - 1);
-        assert_eq!(old.is_ok(), !value, "older nodes obey what is off");
     }
     let unknown = none().with("x-mine", 1).with("foo", "bar");
     assert_eq!(check_new("", unknown), Ok(QueueKind::Classic));
@@ -347,19 +330,7 @@ fn quorum_and_stream_declarations_are_validated_for_their_type() {
                 of queue type rabbit_quorum_queue";
     assert_eq!(check("d", lazy), Err(text.to_owned()));
     let stream = none().with("x-queue-type", "stream");
-    let version = |version| {
-        arguments::check_queue(
-            "/",
-            QueueKind::Classic,
-            &wanted("d", stream.clone()),
-            version,
-        )
-    };
-    assert_eq!(
-        version(2).map_err(|it| it.code),
-        Err(ReplyCode::NotImplemented)
-    );
-    assert_eq!(version(3), Ok(QueueKind::Stream));
+    assert_eq!(check_new("d", stream), Ok(QueueKind::Stream));
 
     let named = "Cannot declare a server-named queue for type rabbit_quorum_queue";
     let server_named = arguments::check_server_named(QueueKind::Classic, &wanted("d", quorum()));
@@ -374,9 +345,9 @@ fn quorum_and_stream_declarations_are_validated_for_their_type() {
 }
 
 #[test]
-fn number_as_string_is_refused_until_all_nodes_can_read_it() {
+fn number_as_string_is_accepted() {
     for key in ["x-delivery-limit", "x-consumer-timeout"] {
-        let refused = check_new("d", none().with("x-queue-type", "quorum").with(key, "100"));
-        assert_eq!(refused.map_err(|it| it.0), Err(ReplyCode::NotImplemented));
+        let kind = check_new("d", none().with("x-queue-type", "quorum").with(key, "100"));
+        assert_eq!(kind, Ok(QueueKind::Quorum));
     }
 }

@@ -10,8 +10,6 @@ use super::remarks::Remarks;
 
 pub(super) const PREFETCH: u16 = 1000;
 pub(super) const RECONNECT_SECONDS: u32 = 5;
-/// The longest reconnect delay that version 0.3.0 accepts.
-const OLD_RECONNECT_SECONDS_MAX: u32 = 86_400;
 
 /// The keys that have not been read yet. A key whose value is `null` counts as absent.
 pub(super) struct Fields {
@@ -41,13 +39,6 @@ impl Fields {
         let value = self.unread.remove(old);
         if let Some(value) = value.filter(|_| self.unread.get(new).is_none()) {
             self.unread = std::mem::take(&mut self.unread).with(new, value);
-        }
-    }
-
-    /// If the definition has this key, records that version 0.3.0 cannot read the definition.
-    pub(super) fn mark_recent(&mut self, key: &str) {
-        if self.unread.get(key).is_some() {
-            self.remarks.mark_recent(&format!("'{key}'"));
         }
     }
 
@@ -112,9 +103,6 @@ impl Fields {
             return Ok(None);
         };
         let used = whole.clamp(*range.start(), *range.end());
-        if value.as_i64() != Some(used) {
-            self.remarks.mark_recent(&format!("this value of '{key}'"));
-        }
         if whole_number(&value) != Some(used) {
             self.remarks.note(format!("'{key}' is rounded to {used}"));
         }
@@ -168,9 +156,6 @@ impl Fields {
 
     pub(super) fn reconnect_seconds(&mut self) -> Result<u32, String> {
         let seconds = self.clamped("reconnect-delay", i64::MIN, 0..=u32::MAX.into())?;
-        if seconds > Some(OLD_RECONNECT_SECONDS_MAX) {
-            self.remarks.mark_recent("this value of 'reconnect-delay'");
-        }
         Ok(seconds.unwrap_or(RECONNECT_SECONDS))
     }
 

@@ -28,12 +28,6 @@ pub use self::upstream::{Upstream, set_members};
 pub use self::uri::{Address, Amqp10Options, Sasl, Uri};
 use super::{ParameterKey, ParameterRow};
 
-/// The cluster version from which all nodes run shovels and federation links.
-pub const LINKS_SINCE: u32 = 3;
-/// The cluster version from which all nodes read the keys, numbers and URI options that RabbitMQ
-/// accepts and version 0.3.0 refuses.
-pub const LENIENT_LINKS_SINCE: u32 = 4;
-
 /// The links that one node runs. Each has two connections.
 pub const LINKS_PER_NODE_MAX: usize = 2000;
 /// The links of one vhost. Shovels come first, then exchanges, then queues from the oldest.
@@ -86,10 +80,8 @@ impl Component {
     ///
     /// # Errors
     /// The first invalid key, with the cause.
-    pub fn check(self, row: &ParameterRow, cluster_version: u32) -> Result<Vec<Uri>, String> {
-        let (uris, remarks) = self.read(row)?;
-        remarks::check_version((self.name(), remarks.recent.as_deref()), cluster_version)?;
-        Ok(uris)
+    pub fn check(self, row: &ParameterRow) -> Result<Vec<Uri>, String> {
+        Ok(self.read(row)?.0)
     }
 
     /// The notes on the parts of a parameter that have no effect or weaken TLS. An invalid

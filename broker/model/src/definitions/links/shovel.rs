@@ -144,8 +144,6 @@ impl Shovel {
         is_predeclared: bool,
     ) -> Result<(Self, Remarks), String> {
         let mut fields = Fields::of(row.value())?;
-        fields.mark_recent("add-timestamp-header");
-        fields.mark_recent("dest-keep-order");
         fields.rename("add-timestamp-header", "dest-add-timestamp-header");
         fields.rename("prefetch-count", "src-prefetch-count");
         fields.rename("delete-after", "src-delete-after");
@@ -176,7 +174,7 @@ impl Shovel {
             declarations: Vec::new(),
             notes: Vec::new(),
         };
-        let mut remarks = fields.finish()?;
+        let remarks = fields.finish()?;
         shovel.check_amqp10()?;
         let has_queue = matches!(shovel.destination, ShovelDestination::Queue { .. });
         if shovel.keeps_routing && !(has_queue && shovel.uris.iter().all(Uri::skips_login)) {
@@ -184,13 +182,10 @@ impl Shovel {
                 "'dest-keep-routing' needs 'dest-queue', and a URI without host and password";
             return Err(text.to_owned());
         }
-        if shovel.is_loop() {
-            if shovel.delete_after == DeleteAfter::Never {
-                let text = "the source and the destination are the same, so messages would \
-                            circle for ever; set 'src-delete-after'";
-                return Err(text.to_owned());
-            }
-            remarks.mark_recent("a shovel whose source is its destination");
+        if shovel.is_loop() && shovel.delete_after == DeleteAfter::Never {
+            let text = "the source and the destination are the same, so messages would circle for \
+                        ever; set 'src-delete-after'";
+            return Err(text.to_owned());
         }
         shovel.notes.clone_from(&remarks.notes);
         Ok((shovel, remarks))
@@ -310,9 +305,6 @@ pub fn offset_name(shovel: &[u8]) -> Vec<u8> {
 fn uris(fields: &mut Fields, end: &str) -> Result<Vec<Uri>, String> {
     let key = format!("{end}-protocol");
     let protocol = fields.choice(&key, &["amqp091", "local", "amqp10"])?;
-    if protocol == Some("amqp10") {
-        fields.remarks.mark_recent("AMQP 1.0");
-    }
     let mut uris = fields.uris(&format!("{end}-uri"), protocol == Some("amqp10"))?;
     if protocol == Some("local") {
         uris.iter_mut().for_each(|it| it.address = None);
@@ -322,8 +314,6 @@ fn uris(fields: &mut Fields, end: &str) -> Result<Vec<Uri>, String> {
 
 /// Ignores the keys that RabbitMQ's plugins set on the shovels that they manage.
 fn skip_protection(fields: &mut Fields) -> Result<(), String> {
-    fields.mark_recent("internal");
-    fields.mark_recent("internal_owner");
     fields.table("internal_owner")?;
     if fields.flag("internal")? {
         fields.note_ignored("internal", "the shovel is not protected from deletion");
@@ -406,7 +396,6 @@ fn delete_after(fields: &mut Fields) -> Result<DeleteAfter, String> {
 
 fn duration(fields: &mut Fields) -> Result<Option<u32>, String> {
     const KEY: &str = "src-delete-after-duration";
-    fields.mark_recent(KEY);
     let seconds: Option<u32> = fields.number(KEY, 1..=u32::MAX.into())?;
     if seconds.is_some_and(|it| it < DURATION_SECONDS_MIN) {
         let note = format!("'{KEY}' is raised to its minimum of {DURATION_SECONDS_MIN} seconds");
@@ -420,12 +409,6 @@ fn properties(fields: &mut Fields) -> Result<FieldTable, String> {
     let properties = fields.table(KEY)?;
     check_properties(&properties)
         .map_err(|name| format!("'{KEY}': '{name}' is unknown or has an invalid value"))?;
-    let is_recent = |it: &FieldValue| matches!(it, FieldValue::Double(_) | FieldValue::Table(_));
-    if properties.iter().any(|(_, value)| is_recent(value)) {
-        fields
-            .remarks
-            .mark_recent(&format!("this value of '{KEY}'"));
-    }
     Ok(properties)
 }
 

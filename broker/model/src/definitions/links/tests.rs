@@ -79,12 +79,11 @@ fn invalid_shovel_is_refused_with_the_key() {
         ("nope", 1.into(), "'nope' is not a supported key"),
     ] {
         let row = ParameterRow::new(shovel().with(key, value));
-        let error = Component::Shovel.check(&row, LINKS_SINCE).expect_err(key);
+        let error = Component::Shovel.check(&row).expect_err(key);
         assert!(error.contains(cause), "{key}: {error}");
     }
     let row = ParameterRow::new(shovel());
-    assert!(Component::Shovel.check(&row, LINKS_SINCE).is_ok());
-    assert!(Component::Shovel.check(&row, LINKS_SINCE - 1).is_err());
+    assert!(Component::Shovel.check(&row).is_ok());
 }
 
 #[test]
@@ -115,13 +114,8 @@ fn with_source_uri(text: &str) -> ParameterRow {
     ParameterRow::new(shovel().with("src-uri", text))
 }
 
-/// Whether a cluster with nodes of 0.3.0, and an upgraded cluster, accept the parameter.
-fn acceptance(component: Component, row: &ParameterRow) -> [bool; 2] {
-    [LINKS_SINCE, LENIENT_LINKS_SINCE].map(|it| component.check(row, it).is_ok())
-}
-
 #[test]
-fn rabbitmqs_shovel_keys_and_numbers_are_accepted_after_the_upgrade() {
+fn rabbitmqs_shovel_keys_and_numbers_are_accepted() {
     let owner = FieldTable::new().with("kind", "queue");
     let properties = FieldTable::new().with("priority", FieldValue::Double(2.0));
     for (key, value, note) in [
@@ -152,11 +146,7 @@ fn rabbitmqs_shovel_keys_and_numbers_are_accepted_after_the_upgrade() {
         ("src-uri", "amqps://h?certfile=/a@b".into(), None),
     ] {
         let row = ParameterRow::new(shovel().with(key, value));
-        assert_eq!(
-            acceptance(Component::Shovel, &row),
-            [false, true],
-            "{row:?}"
-        );
+        assert!(Component::Shovel.check(&row).is_ok(), "{row:?}");
         let notes = Component::Shovel.notes(&row);
         assert_eq!(notes.len(), usize::from(note.is_some()), "{notes:?}");
         assert!(note.is_none_or(|it| notes[0].contains(it)), "{notes:?}");
@@ -186,39 +176,39 @@ fn older_and_newer_shovel_keys_take_effect() {
 fn shovel_may_return_messages_to_their_queue_only_if_it_ends() {
     let keys = shovel().with("dest-uri", "amqp://old/shop");
     let row = ParameterRow::new(keys.with("src-delete-after", "queue-length"));
-    assert_eq!(acceptance(Component::Shovel, &row), [false, true]);
+    assert!(Component::Shovel.check(&row).is_ok());
 }
 
 #[test]
-fn forms_that_0_3_0_accepts_are_accepted_during_and_after_the_upgrade() {
+fn forms_that_0_3_0_accepts_are_still_accepted() {
     for uri in [
         "amqp://h?verify=anything&cacertfile=/ca&versions=x&depth=&frame_max",
         "amqps://h?server_name_indication=disable&auth_mechanism=EXTERNAL&heartbeat=%30",
         " amqp://u:p@ss@:5/ ",
     ] {
         let row = with_source_uri(uri);
-        assert_eq!(acceptance(Component::Shovel, &row), [true, true], "{uri}");
+        assert!(Component::Shovel.check(&row).is_ok(), "{uri}");
     }
     let keys = shovel()
         .with("ack-mode", "no-ack")
         .with("delete-after", "7");
     let row = ParameterRow::new(keys.with("reconnect-delay", 86_400));
-    assert_eq!(acceptance(Component::Shovel, &row), [true, true]);
+    assert!(Component::Shovel.check(&row).is_ok());
     let keys = FieldTable::new().with("uri", "amqp://").with("expires", 0);
     let row = ParameterRow::new(keys.with("ha-policy", "all").with("bind-nowait", true));
-    assert_eq!(acceptance(Component::Upstream, &row), [true, true]);
+    assert!(Component::Upstream.check(&row).is_ok());
     assert_eq!(Component::Upstream.notes(&row).len(), 2);
 }
 
 #[test]
 fn upstream_and_set_take_times_of_years_but_no_negative_ones() {
     const YEAR: i64 = 365 * 86_400_000;
-    for (ttl, expected) in [(YEAR, [false, true]), (-1, [false, false])] {
+    for (ttl, expected) in [(YEAR, true), (-1, false)] {
         let keys = FieldTable::new().with("message-ttl", ttl);
         let upstream = ParameterRow::new(keys.clone().with("uri", "amqp://"));
-        assert_eq!(acceptance(Component::Upstream, &upstream), expected);
+        assert_eq!(Component::Upstream.check(&upstream).is_ok(), expected);
         let set = ParameterRow::new(vec![keys.with("upstream", "a").into()]);
-        assert_eq!(acceptance(Component::UpstreamSet, &set), expected);
+        assert_eq!(Component::UpstreamSet.check(&set).is_ok(), expected);
     }
 }
 
@@ -234,7 +224,7 @@ fn password_of_a_key_appears_in_no_output() {
 }
 
 #[test]
-fn amqp10_shovel_needs_an_upgraded_cluster_and_settings_that_it_can_honour() {
+fn amqp10_shovel_needs_settings_that_it_can_honour() {
     let keys = shovel()
         .with("src-queue", FieldValue::Void)
         .with("src-protocol", "amqp10")
@@ -247,8 +237,7 @@ fn amqp10_shovel_needs_an_upgraded_cluster_and_settings_that_it_can_honour() {
     let it = Shovel::parse(&row).expect("is valid");
     let uri = &it.source_uris[0];
     assert_eq!((uri.vhost(), uri.heartbeat, it.notes.len()), ("shop", 2, 0));
-    assert!(Component::Shovel.check(&row, LINKS_SINCE).is_err());
-    assert!(Component::Shovel.check(&row, LENIENT_LINKS_SINCE).is_ok());
+    assert!(Component::Shovel.check(&row).is_ok());
     for (key, value, cause) in [
         ("src-address", "a", "/queues/NAME"),
         ("src-delete-after", "queue-length", "no queue-length"),

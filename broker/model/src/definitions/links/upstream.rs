@@ -95,9 +95,6 @@ fn queue_arguments(fields: &mut Fields) -> Result<FieldTable, String> {
     let mut arguments = FieldTable::new().with("x-internal-purpose", "federation");
     let expires = fields.number::<i64>("expires", 0..=EXPIRY_MS_MAX)?;
     let ttl = fields.number::<i64>("message-ttl", 0..=EXPIRY_MS_MAX)?;
-    if expires.max(ttl) > Some(u32::MAX.into()) {
-        fields.remarks.mark_recent("a time of more than 49 days");
-    }
     if let Some(expires @ 1..) = expires {
         arguments = arguments.with("x-expires", expires);
     }

@@ -107,9 +107,6 @@ impl Uri {
             "amqps" => true,
             _ => return Err("the URI must begin with amqp:// or amqps://".to_owned()),
         };
-        if scheme.contains(char::is_uppercase) {
-            remarks.mark_recent("a scheme in upper case");
-        }
         let options = query.split('&').filter(|it| !it.is_empty());
         let options = options.map(|it| it.split_once('=').unwrap_or((it, "")));
         let is_misplaced = |(name, value): (&str, &str)| {
@@ -133,9 +130,6 @@ impl Uri {
         if uri.vhost().len() > usize::from(u8::MAX) {
             return Err("the URI's vhost is longer than 255 bytes".to_owned());
         }
-        if query.contains('@') {
-            remarks.mark_recent("`@` in a URI option");
-        }
         // After an unescaped `&`, the rest of a key's password looks like an option.
         let mut is_after_password = false;
         for (name, value) in options {
@@ -144,7 +138,6 @@ impl Uri {
             {
                 let is_word = |it: char| it.is_ascii_alphanumeric() || "-._".contains(it);
                 let is_plain = name.len() <= OPTION_NAME_BYTES_MAX && name.chars().all(is_word);
-                remarks.mark_recent("an unknown URI option");
                 remarks.note(match is_plain && !is_after_password {
                     true => format!("the URI option '{name}' is unknown and has no effect"),
                     false => "an unknown URI option has no effect".to_owned(),
@@ -199,7 +192,6 @@ impl Uri {
         match name {
             // RabbitMQ ignores these options if they have no value.
             "heartbeat" | "connection_timeout" if value.is_empty() => {
-                remarks.mark_recent("a URI option without a value");
                 remarks.note(format!("the URI option '{name}' has no value"));
             }
             "heartbeat" => {
@@ -208,7 +200,7 @@ impl Uri {
             "connection_timeout" => {
                 self.connect_millis = integer((name, value), 1..=u32::MAX.into(), remarks)? as u32;
             }
-            "auth_mechanism" => self.add_mechanism(&percent_decode(value)?, remarks)?,
+            "auth_mechanism" => self.add_mechanism(&percent_decode(value)?)?,
             "verify" | "server_name_indication" => self.set_tls_option(name, value, remarks)?,
             _ if TEXT_OPTIONS.contains(&name) => self.set_tls_option(name, value, remarks)?,
             _ if IGNORED_OPTIONS.contains(&name) => {
@@ -254,11 +246,8 @@ impl Uri {
         Ok(true)
     }
 
-    fn add_mechanism(&mut self, value: &str, remarks: &mut Remarks) -> Result<(), String> {
+    fn add_mechanism(&mut self, value: &str) -> Result<(), String> {
         let short = value.strip_prefix("amqp_auth_mechanisms:");
-        if short.is_some() {
-            remarks.mark_recent("a module in the URI option 'auth_mechanism'");
-        }
         match short.unwrap_or(value).to_ascii_lowercase().as_str() {
             "external" => self.is_external = true,
             "plain" | "amqplain" => {}
@@ -273,9 +262,6 @@ impl Uri {
         value: &str,
         remarks: &mut Remarks,
     ) -> Result<(), String> {
-        if name == "password" {
-            remarks.mark_recent("the URI option 'password'");
-        }
         let value = percent_decode(value)?;
         let Some(tls) = self.address.as_mut().and_then(|it| it.tls.as_mut()) else {
             remarks.note("TLS options have no effect without amqps:// and a host".to_owned());
@@ -289,7 +275,6 @@ impl Uri {
             ("verify", "verify_peer") => tls.verifies = Some(true),
             ("verify", "verify_none") => {
                 tls.verifies = Some(false);
-                remarks.mark_recent("verify=verify_none");
                 remarks.note("with verify=verify_none, any server is trusted".to_owned());
             }
             ("server_name_indication", text) => {
@@ -320,7 +305,6 @@ fn integer(
     let number = number.filter(|it| it >= range.start());
     let (number, max) = (number.ok_or_else(|| invalid(name))?, *range.end());
     if number > max {
-        remarks.mark_recent(&format!("this value of the URI option '{name}'"));
         remarks.note(format!("the URI option '{name}' is reduced to {max}"));
     }
     Ok(number.min(max))

@@ -245,7 +245,7 @@ fn large_classes(text: &str) -> u64 {
 }
 
 /// Counts the escape sequences that start with one of these letters.
-pub(super) fn count_escapes(text: &str, letters: &str) -> u64 {
+fn count_escapes(text: &str, letters: &str) -> u64 {
     let (mut characters, mut count) = (text.chars(), 0);
     while characters.any(|it| it == '\\') {
         count += u64::from(characters.next().is_some_and(|it| letters.contains(it)));
@@ -254,7 +254,7 @@ pub(super) fn count_escapes(text: &str, letters: &str) -> u64 {
 }
 
 /// Whether a group such as `(?i)` or `(?i:..)` may turn this flag on.
-pub(super) fn has_flag(text: &str, flag: char) -> bool {
+fn has_flag(text: &str, flag: char) -> bool {
     // With the flag `x`, white space and comments may follow the parenthesis.
     let opens_group = |at: usize| text[..at].ends_with(|it: char| it == '(' || it.is_whitespace());
     text.match_indices('?').any(|(at, _)| {

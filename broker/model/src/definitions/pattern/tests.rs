@@ -26,11 +26,7 @@ fn ordinary_patterns_are_within_the_limits() {
         &format!("^({names})$"),
         &format!("^(?!({names})$)"),
     ] {
-        assert_eq!(
-            Pattern::of_policy(source).check(UNICODE_SINCE),
-            Ok(()),
-            "{source}"
-        );
+        assert_eq!(Pattern::of_policy(source).check(), Ok(()), "{source}");
     }
 }
 
@@ -47,7 +43,7 @@ fn non_ascii_literal_is_not_charged_for_unicode_classes() {
         r"^k[\x{f6}\x{100}]ln",
     ] {
         let pattern = Pattern::new(source);
-        assert_eq!(pattern.check(2), Ok(()), "{source}");
+        assert_eq!(pattern.check(), Ok(()), "{source}");
         assert!(pattern.matches("köln.orders".as_bytes()), "{source}");
     }
 }
@@ -69,7 +65,7 @@ fn costly_patterns_are_refused_and_never_compiled() {
     ] {
         let pattern = Pattern::new(&source);
         assert!(pattern.is_disabled(), "{source}");
-        assert_eq!(pattern.check(UNICODE_SINCE), Err(PatternError::TooComplex));
+        assert_eq!(pattern.check(), Err(PatternError::TooComplex));
         assert!(pattern.compiled().is_none());
     }
 }
@@ -82,7 +78,7 @@ fn stored_pattern_above_the_limit_for_new_patterns_still_matches() {
 }
 
 #[test]
-fn unicode_tables_are_refused_until_all_nodes_have_them() {
+fn unicode_classes_and_case_folding_are_accepted() {
     for source in [
         r"\p{Greek}",
         r"(?!a)[\PN]",
@@ -91,16 +87,11 @@ fn unicode_tables_are_refused_until_all_nodes_have_them() {
         r"(?u:\pL)",
     ] {
         let pattern = Pattern::new(source);
-        assert_eq!(
-            pattern.check(2),
-            Err(PatternError::NeedsUpgrade),
-            "{source}"
-        );
-        assert_eq!(pattern.check(3), Ok(()), "{source}");
+        assert_eq!(pattern.check(), Ok(()), "{source}");
         assert!(pattern.matches("λ".as_bytes()), "{source}");
     }
     for source in ["(?i)bär", r"[äö]\w", r"[ä]\\p"] {
-        assert_eq!(Pattern::new(source).check(2), Ok(()), "{source}");
+        assert_eq!(Pattern::new(source).check(), Ok(()), "{source}");
     }
 }
 

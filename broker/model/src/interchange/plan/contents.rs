@@ -10,9 +10,7 @@ use super::global::Pruned;
 use super::links::has_upstreams;
 use super::{Action, Links, Planner, UnitPlan};
 use crate::definitions::changes::{self, BindingEnd};
-use crate::definitions::mqtt::{
-    MQTT_SINCE, SHARED_PREFIX, StoreLayout, StoreName, client_of, is_session_name,
-};
+use crate::definitions::mqtt::{SHARED_PREFIX, StoreLayout, StoreName, client_of, is_session_name};
 use crate::definitions::shard_choice::ShardChooser;
 use crate::definitions::{
     BindingKey, DeclareQueue, DestinationKind, ExchangeKind, ExchangeRow, IncarnationRow,
@@ -40,7 +38,6 @@ pub(super) struct VhostImport<'a> {
     session_expiry_seconds_max: u32,
     /// `None` if the file has no queue of an MQTT session.
     mqtt_layout: Option<StoreLayout>,
-    pub(super) cluster_version: u32,
     home: NodeIncarnation,
     /// The precondition under which this node may create a transient queue. `Err` if the node is
     /// fenced.
@@ -111,7 +108,6 @@ impl Planner<'_> {
             is_own: self.definitions.is_own,
             session_expiry_seconds_max: self.options.session_expiry_seconds_max,
             mqtt_layout: has_sessions.then(choose_layout),
-            cluster_version: self.topology.cluster_version(),
             home: self.options.home,
             alive: self.alive(),
             links: self.options.links,
@@ -224,8 +220,7 @@ impl VhostImport<'_> {
             return false;
         };
         let declared = (exchange_kind, &declare.arguments);
-        let version = self.cluster_version;
-        let checked = arguments::check_exchange(self.name, &declare.name, declared, version);
+        let checked = arguments::check_exchange(self.name, &declare.name, declared);
         let checked = checked.and_then(|()| match exchange_kind {
             ExchangeKind::ConsistentHash => hash_and_random::check_exchange(&declare.arguments),
             _ => Ok(()),
@@ -306,12 +301,7 @@ impl VhostImport<'_> {
             add_existing(unit, kind, name, same);
             return true;
         }
-        let queue_kind = match arguments::check_queue(
-            self.name,
-            self.default_kind,
-            &declare,
-            self.cluster_version,
-        ) {
+        let queue_kind = match arguments::check_queue(self.name, self.default_kind, &declare) {
             Ok(queue_kind) => queue_kind,
             Err(exception) => {
                 refuse(unit, kind, name, &exception);
@@ -361,7 +351,7 @@ impl VhostImport<'_> {
     }
 
     /// Makes new sessions conflict with a concurrent creation of the other layout's stores, in
-    /// either order. Nodes can choose differently during an upgrade, or if their limits differ.
+    /// either order. Nodes can choose differently if their limits differ.
     fn keep_layout(&self, chooser: &ShardChooser, unit: &mut UnitPlan) {
         let has_stores = self.present.and_then(Vhost::mqtt_layout).is_some();
         let needs_stores = !has_stores && !unit.new_sessions.is_empty();
@@ -369,12 +359,10 @@ impl VhostImport<'_> {
             return;
         };
         let vhost = self.name;
-        if self.cluster_version >= MQTT_SINCE {
-            let stores = layout.stores().map(|store| {
-                changes::create_own_queue(vhost, &store.queue(), chooser.of_store(vhost, store))
-            });
-            unit.puts.add_together(stores.collect());
-        }
+        let stores = layout.stores().map(|store| {
+            changes::create_own_queue(vhost, &store.queue(), chooser.of_store(vhost, store))
+        });
+        unit.puts.add_together(stores.collect());
         // Later transactions are already in flight when an earlier one conflicts.
         let name = &StoreName::Sessions(StoreLayout::Narrow as u8).queue();
         let wide_store = QueueKey { vhost, name }.encode();

@@ -12,13 +12,12 @@ use crate::auth::identity::ADMINISTRATOR;
 use crate::auth::password;
 use crate::definitions::{
     CLUSTER_NAME, ParameterKey, ParameterRow, Pattern, PatternError, PermissionKey, PermissionRow,
-    RowStore, STREAMS_SINCE, TopicPermissionKey, UserKey, UserLimits, UserRow, VhostKey,
-    VhostLimits, VhostRow,
+    RowStore, TopicPermissionKey, UserKey, UserLimits, UserRow, VhostKey, VhostLimits, VhostRow,
 };
 use crate::interchange::{Notes, ObjectKind, Secret, Section, UserDefinition, diff};
 use crate::names::Name;
 use crate::splitmix::mix;
-use crate::topology::{Grants, Topology, User};
+use crate::topology::{Grants, User};
 
 /// The users and vhosts that pruning deletes.
 #[derive(Default)]
@@ -115,10 +114,6 @@ impl Planner<'_> {
                 unit.entry(kind, name, Action::Conflict, cause);
                 continue;
             }
-            if let Err(cause) = wanted.quotas.check_version(self.topology.cluster_version()) {
-                unit.entry(kind, name, Action::Conflict, cause);
-                continue;
-            }
             let version = present.and_then(|vhost| vhost.limits_version());
             let changes = match (present, version) {
                 (Some(vhost), Some(_)) => diff::vhost_limits(&vhost.limits(), wanted),
@@ -177,20 +172,6 @@ impl Planner<'_> {
             let was_administrator = present.is_some_and(|user| user.row.has_tag(ADMINISTRATOR));
             if no_administrator && was_administrator {
                 let cause = "this would leave no user with the tag 'administrator' who can log in";
-                unit.entry(ObjectKind::User, name, Action::Conflict, cause);
-                continue;
-            }
-            if let Err(cause) = row
-                .limits
-                .quotas
-                .check_version(self.topology.cluster_version())
-            {
-                unit.entry(ObjectKind::User, name, Action::Conflict, cause);
-                continue;
-            }
-            if !self.topology.knows_hashing(row.algorithm) {
-                let cause = "the password hashing algorithm is not supported until all nodes of \
-                             the cluster have been upgraded";
                 unit.entry(ObjectKind::User, name, Action::Conflict, cause);
                 continue;
             }
@@ -322,8 +303,7 @@ impl Planner<'_> {
         let mut row = wanted.clone();
         let kind = match &*wanted.default_queue_type {
             "" if !self.options.resets => None,
-            "" | "classic" | "quorum" => return (row, None),
-            "stream" if self.topology.cluster_version() >= STREAMS_SINCE => return (row, None),
+            "" | "classic" | "quorum" | "stream" => return (row, None),
             other => Some(other),
         };
         let present = self.topology.vhost(name).map(|vhost| vhost.row());
@@ -360,9 +340,7 @@ impl Planner<'_> {
                 } = wanted;
                 let patterns = [("configure", configure), ("write", write), ("read", read)];
                 let label = format!("permission {name}");
-                if let Some(cause) =
-                    check_patterns(self.topology, &label, patterns, &mut unit.notes)
-                {
+                if let Some(cause) = check_patterns(&label, patterns, &mut unit.notes) {
                     unit.entry(ObjectKind::Permission, name, Action::Unsupported, cause);
                     continue;
                 }
@@ -390,8 +368,7 @@ impl Planner<'_> {
                 let patterns = [("write", &wanted.write), ("read", &wanted.read)];
                 let name = format!("topic permission '{name}'");
                 // Leaving a topic permission out would allow every routing key.
-                if let Some(cause) = check_patterns(self.topology, &name, patterns, &mut unit.notes)
-                {
+                if let Some(cause) = check_patterns(&name, patterns, &mut unit.notes) {
                     unit.notes
                         .push(format!("{name} may deny every routing key: {cause}"));
                 }
@@ -473,16 +450,14 @@ impl Planner<'_> {
     }
 }
 
-/// Notes invalid patterns, which deny access. Returns the reason if a pattern exceeds a limit or
-/// needs a newer cluster.
+/// Notes invalid patterns, which deny access. Returns the reason if a pattern exceeds a limit.
 fn check_patterns<const N: usize>(
-    topology: &Topology,
     name: &str,
     patterns: [(&str, &String); N],
     notes: &mut Notes,
 ) -> Option<String> {
     for (what, pattern) in patterns {
-        match Pattern::new(pattern).check(topology.cluster_version()) {
+        match Pattern::new(pattern).check() {
             Ok(()) => {}
             Err(error @ PatternError::Invalid(_)) => {
                 notes.push(format!(

@@ -7,9 +7,7 @@ use super::contents::VhostImport;
 use super::global::{delete, put};
 use super::{Action, Links, UnitPlan};
 use crate::definitions::links::{Component, POLICY_KEYS, Shovel, ShovelSource, Upstream, Uri};
-use crate::definitions::{
-    LINK_STATE_SINCE, LinkKey, ParameterRow, PolicyKind, PolicyRow, RowStore,
-};
+use crate::definitions::{LinkKey, ParameterRow, PolicyKind, PolicyRow, RowStore};
 use crate::interchange::{ObjectKind, diff};
 use crate::printable::printable;
 use crate::topology::{LinkParameter, Topology, Vhost};
@@ -37,10 +35,8 @@ impl VhostImport<'_> {
                     "the upstream queue '{queue}' of cluster '{cluster}'"
                 ))
             });
-            if present.is_some() || self.cluster_version < LINK_STATE_SINCE {
-                if let Some(queue) =
-                    queue.filter(|_| present.is_none_or(|it| it.queue != state.queue))
-                {
+            if let Some(present) = present {
+                if let Some(queue) = queue.filter(|_| present.queue != state.queue) {
                     unit.notes.push(format!(
                         "a link in vhost '{vhost}' may leave behind {queue}, which would keep its \
                          messages and keep growing"
@@ -69,7 +65,7 @@ impl VhostImport<'_> {
     pub(super) fn link_parameters(&self, links: &mut UnitPlan) {
         for (key @ (component, name), wanted) in &self.wanted.link_parameters {
             let (kind, shown) = (ObjectKind::Parameter, diff::link_name(key));
-            if let Err(cause) = component.check(wanted, self.cluster_version) {
+            if let Err(cause) = component.check(wanted) {
                 links.entry(kind, shown, Action::Unsupported, cause);
                 continue;
             }

@@ -11,7 +11,7 @@ use super::links::federates;
 use super::{Action, Links, UnitPlan};
 use crate::definitions::links::{POLICY_KEYS, POLICY_UPSTREAM_PATTERN};
 use crate::definitions::policy_settings::SettingError;
-use crate::definitions::{OPTIONS_SINCE, PolicyKey, PolicyKind, PolicyRow, RowStore};
+use crate::definitions::{PolicyKey, PolicyKind, PolicyRow, RowStore};
 use crate::interchange::ObjectKind;
 use crate::interchange::diff;
 use crate::topology::{Policy, Vhost, new_policies};
@@ -22,7 +22,7 @@ const NO_UPSTREAM: &str = "^$";
 impl VhostImport<'_> {
     pub(super) fn policies(&self, shard: ShardId, unit: &mut UnitPlan, links: &mut UnitPlan) {
         let (mut has_holding_queue, has_only_links) = (false, self.links == Links::Only);
-        let mut validator = new_policies::Validator::new(self.present, self.cluster_version);
+        let mut validator = new_policies::Validator::new(self.present);
         let needs_placeholders = self.links == Links::Omit && !self.is_federating();
         for (key @ (kind, name), wanted) in &self.wanted.policies {
             let present = self.present.and_then(|it| it.policies().get(*kind, name));
@@ -31,7 +31,7 @@ impl VhostImport<'_> {
             if has_only_links && !affects_links {
                 continue;
             }
-            if let Err((action, cause)) = self.check_policy(&mut validator, key, wanted) {
+            if let Err((action, cause)) = Self::check_policy(&mut validator, key, wanted) {
                 let target = if affects_links {
                     &mut *links
                 } else {
@@ -59,16 +59,10 @@ impl VhostImport<'_> {
     }
 
     fn check_policy(
-        &self,
         validator: &mut new_policies::Validator<'_>,
         (kind, name): &(PolicyKind, String),
         wanted: &PolicyRow,
     ) -> Result<(), (Action, String)> {
-        if self.cluster_version < OPTIONS_SINCE {
-            let cause =
-                "policies are not supported until all nodes of the cluster have been upgraded";
-            return Err((Action::Unsupported, cause.to_owned()));
-        }
         let admitted = validator.admit(*kind, name, wanted);
         admitted.map_err(|error| match error {
             SettingError::Invalid(cause) => (Action::Conflict, cause),

@@ -13,7 +13,6 @@ use warren_cluster_core::ids::NodeId;
 use warren_cluster_core::rows::{Committed, Rows};
 
 use super::*;
-use crate::definitions::OPTIONS_SINCE;
 use crate::interchange::diff::{Difference, diff};
 use crate::interchange::{ExportOptions, Scope, parse};
 
@@ -60,13 +59,11 @@ fn export_options(scope: Scope<'_>) -> ExportOptions<'_> {
 
 impl World {
     fn new() -> Self {
-        let mut world = Self {
+        Self {
             topology: Topology::new(1),
             replicated: Rows::default(),
             local: Rows::default(),
-        };
-        world.topology.set_cluster_version(OPTIONS_SINCE);
-        world
+        }
     }
 
     /// A world with this file imported.

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::definitions::{
-    ApplyTo, OPTIONS_SINCE, Overflow, ParameterKey, PolicyKey, PolicyKind, PolicyRow, QueueOptions,
+    ApplyTo, Overflow, ParameterKey, PolicyKey, PolicyKind, PolicyRow, QueueOptions,
     policy_settings,
 };
 
@@ -15,7 +15,6 @@ fn options(
     operator: &FieldTable,
 ) -> QueueOptions {
     let mut world = World::new();
-    world.topology.set_cluster_version(OPTIONS_SINCE);
     for (kind, definition) in [(PolicyKind::User, user), (PolicyKind::Operator, operator)] {
         let (vhost, name) = ("/", "policy");
         let row = PolicyRow {

@@ -1,8 +1,7 @@
 //! Tests the prediction of a policy change.
 
 use super::*;
-use crate::definitions::grouping::GROUPS_SINCE;
-use crate::definitions::{ApplyTo, PolicyKey, PolicyKind, PolicyRow, STREAMS_SINCE};
+use crate::definitions::{ApplyTo, PolicyKey, PolicyKind, PolicyRow};
 use crate::topology::policy_change::{
     Backlog, FilledTargets, PolicyChange, QueueImpact, Relation, Warning,
 };
@@ -44,7 +43,6 @@ fn limit(messages: i32) -> FieldTable {
 /// A vhost with the queues `q` and `dead`, the stream `log`, and these policies.
 fn world(policies: &[(&str, PolicyRow)]) -> World {
     let mut world = World::new();
-    world.topology.set_cluster_version(STREAMS_SINCE);
     for name in ["q", "dead"] {
         world.queue(RowStore::Replicated, name, true);
     }
@@ -486,7 +484,6 @@ fn matching_queue_whose_type_lacks_a_key_is_unsuited() {
 fn policy_that_displaces_ordered_groups_warns() {
     let by = |source: &'static str| FieldTable::new().with("group-by", source);
     let mut world = world(&[]);
-    world.topology.set_cluster_version(GROUPS_SINCE);
     let row = policy("^q$", 0, by("group-id"));
     world.change(
         RowStore::Replicated,

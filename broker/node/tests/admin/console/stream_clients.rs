@@ -8,7 +8,6 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 use warren_api::admin_v1 as proto;
 use warren_api::admin_v1::queues_client::QueuesClient;
-use warren_broker_core::protocol::STREAM_PROTOCOL_SINCE;
 use warren_config::protocols::OptionalProtocol;
 use warren_net::listener::accept_optional;
 use warren_protocol::stream::{ClientFrame as Frame, Entry, OffsetSpec, ServerFrame};
@@ -29,9 +28,8 @@ impl Site {
     async fn start() -> Self {
         let protocol = OptionalProtocol::Stream;
         let node = Node::start(|config| _ = config.protocols.enabled.insert(protocol)).await;
-        let is_upgraded =
-            async || node.broker.topology().cluster_version() >= STREAM_PROTOCOL_SINCE;
-        eventually("the cluster has its version", is_upgraded).await;
+        let has_version = async || node.broker.topology().has_cluster_version();
+        eventually("the cluster has its version", has_version).await;
         let api = anonymous(&node).await.with_login("guest", "guest");
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("listens");
         let address = listener.local_addr().expect("is bound");

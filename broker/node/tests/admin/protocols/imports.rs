@@ -5,7 +5,7 @@ use std::pin::{Pin, pin};
 use std::task::Poll;
 
 use tokio::sync::mpsc;
-use warren_broker_core::definitions::mqtt::{DEVICES_SINCE, IMPORT_PARAMETER};
+use warren_broker_core::definitions::mqtt::IMPORT_PARAMETER;
 use warren_broker_core::interchange::{Origin, parse};
 use warren_runtime::import::{ImportOptions, import};
 
@@ -66,8 +66,6 @@ async fn import_sessions(
 async fn subscription_that_ends_between_plan_and_commit_does_not_return() {
     for has_queues in [false, true] {
         let (node, address) = start(Mqtt, &[]).await;
-        let is_upgraded = async || node.broker.topology().cluster_version() >= DEVICES_SINCE;
-        eventually("the cluster has its version", is_upgraded).await;
         if has_queues {
             migrate(&node, &[], false, async {}).await;
         }
@@ -90,8 +88,6 @@ async fn subscription_that_ends_between_plan_and_commit_does_not_return() {
 #[tokio::test(flavor = "multi_thread")]
 async fn subscription_is_not_pruned_if_its_client_connects_between_plan_and_commit() {
     let (node, address) = start(Mqtt, &[]).await;
-    let is_upgraded = async || node.broker.topology().cluster_version() >= DEVICES_SINCE;
-    eventually("the cluster has its version", is_upgraded).await;
     migrate(&node, &QUEUES, false, async {}).await;
     let resume = async {
         let mut device = Socket::open(address, &[RESUME_A, PINGREQ].concat()).await;
@@ -120,8 +116,6 @@ async fn advance(mut future: Pin<&mut impl Future>, mut polls: usize) -> bool {
 #[tokio::test(flavor = "multi_thread")]
 async fn unsubscribe_at_any_step_of_an_import_is_not_undone() {
     let (node, address) = start(Mqtt, &[]).await;
-    let is_upgraded = async || node.broker.topology().cluster_version() >= DEVICES_SINCE;
-    eventually("the cluster has its version", is_upgraded).await;
     for has_queue in [false, true] {
         for step in 0.. {
             let id = format!("{}{step:03}", u8::from(has_queue));

@@ -34,7 +34,6 @@ const REFERENCE_BYTES: usize = 24 + MessageState::ENCODED_BYTES;
 /// broadcasts would close the block before the next queue could refer to them.
 #[derive(Default)]
 pub(super) struct Builder {
-    shares_bodies: bool,
     /// The number of the open block.
     block: u64,
     bytes: Vec<u8>,
@@ -54,14 +53,6 @@ struct Stored {
 }
 
 impl Builder {
-    /// Without `shares_bodies`, the blocks have no references, and version 0.4 can read them.
-    pub(super) fn new(shares_bodies: bool) -> Self {
-        Self {
-            shares_bodies,
-            ..Self::default()
-        }
-    }
-
     /// Appends the messages of one response, except the corrupt ones, which are empty.
     pub(super) fn add(&mut self, messages: &[SavedMessage]) {
         let originals = messages.iter().filter(|it| it.copy_of.is_none());
@@ -70,8 +61,7 @@ impl Builder {
         let mut records = Vec::<Option<u32>>::with_capacity(messages.len());
         for saved in messages {
             // A copy that the leader has marked needs no comparison, however large it is.
-            let copy_of = saved.copy_of.filter(|_| self.shares_bodies);
-            let original = copy_of.and_then(|at| *records.get(usize::from(at))?);
+            let original = saved.copy_of.and_then(|at| *records.get(usize::from(at))?);
             records.push((!saved.message.is_empty()).then(|| self.append(saved, original)));
         }
     }
@@ -96,9 +86,6 @@ impl Builder {
     /// Finds the record of the open block that has this message. If there is none, the caller must
     /// append the length and the message next.
     fn find_or_remember(&mut self, message: &[u8]) -> Option<u32> {
-        if !self.shares_bodies {
-            return None;
-        }
         let key = (crc32c::crc32c(message), message.len());
         match self.seen.get(&key).copied() {
             Some(earlier) if earlier.block != self.block => {
@@ -196,7 +183,7 @@ mod tests {
 
     fn sealed(message: &'static [u8], key: Option<&Key>) -> (SavedMessage, BlockPlace, Vec<u8>) {
         let saved = saved(3, 4, &Bytes::from_static(message));
-        let mut builder = Builder::new(true);
+        let mut builder = Builder::default();
         builder.add(std::slice::from_ref(&saved));
         let mut place = BlockPlace::default();
         let sealed = seal(builder.take_block().0, &mut place, key);
@@ -247,20 +234,18 @@ mod tests {
     }
 
     #[test]
-    fn broadcast_is_stored_once_unless_older_nodes_must_read_the_block() {
+    fn broadcast_is_stored_once() {
         let messages = [numbered(1, 1024)];
         let record = REFERENCE_BYTES - 4 + 1024;
-        let shared = block_sizes(Builder::new(true), 500, &messages);
+        let shared = block_sizes(Builder::default(), 500, &messages);
         assert_eq!(shared, [record + 499 * REFERENCE_BYTES]);
-        let unshared = block_sizes(Builder::new(false), 500, &messages);
-        assert_eq!(unshared, [500 * record]);
     }
 
     #[test]
     fn broadcasts_that_exceed_a_block_are_stored_at_most_twice() {
         for (count, len) in [(48, 64 << 10), (1, REPEATED_BYTES_MAX + 1)] {
             let messages = Vec::from_iter((0..count).map(|number| numbered(number, len)));
-            let bytes: usize = block_sizes(Builder::new(true), 5, &messages).iter().sum();
+            let bytes: usize = block_sizes(Builder::default(), 5, &messages).iter().sum();
             let limit = messages.len() * (2 * len + 5 * REFERENCE_BYTES);
             assert!(bytes <= limit, "{count} messages take {bytes} bytes");
         }
@@ -269,7 +254,7 @@ mod tests {
     #[test]
     fn block_has_a_limit_if_queues_share_more_than_it_can_hold() {
         let messages = Vec::from_iter((0..12).map(|number| numbered(number, BLOCK_BYTES)));
-        let sizes = block_sizes(Builder::new(true), 2, &messages);
+        let sizes = block_sizes(Builder::default(), 2, &messages);
         let limit = REPEATED_BYTES_MAX + 2 * BLOCK_BYTES;
         assert!(sizes.iter().all(|it| *it < limit), "{sizes:?}");
     }
@@ -283,7 +268,7 @@ mod tests {
             copy_of: Some(1),
             ..copy.clone()
         };
-        let mut builder = Builder::new(true);
+        let mut builder = Builder::default();
         builder.add(&[saved(1, 1, &Bytes::new()), original.clone(), marked]);
         let (block, count) = builder.take_block();
         assert_eq!((block.len(), count), (2 * REFERENCE_BYTES - 4 + 100, 2));
@@ -300,14 +285,14 @@ mod tests {
             Bytes::from(bytes)
         });
         assert_eq!(crc32c::crc32c(&messages[0]), crc32c::crc32c(&messages[1]));
-        let sizes = block_sizes(Builder::new(true), 1, &messages);
+        let sizes = block_sizes(Builder::default(), 1, &messages);
         assert_eq!(sizes, [2 * (REFERENCE_BYTES - 4 + 20)]);
     }
 
     #[test]
     fn reference_to_a_record_that_does_not_precede_it_is_refused() {
         let message = numbered(1, 16);
-        let mut builder = Builder::new(true);
+        let mut builder = Builder::default();
         builder.add(&[saved(1, 1, &message), saved(2, 1, &message)]);
         let (mut block, _) = builder.take_block();
         assert!(read_back(block.clone()).is_some());

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tonic::Status;
 use warren_api::admin_v1 as proto;
-use warren_broker_core::definitions::mqtt::{StoreName, WILL_CONTROL_SINCE};
+use warren_broker_core::definitions::mqtt::StoreName;
 use warren_broker_core::message::MessageParts;
 use warren_broker_core::mqtt::migrated::{self, Retained};
 use warren_broker_core::operations::{Actor, Operation};
@@ -39,10 +39,6 @@ pub fn import_retained<'a>(
         if messages.len() > IMPORTED_MAX {
             let text = format!("cannot import more than {IMPORTED_MAX} messages in one call");
             return Err(Status::invalid_argument(text));
-        }
-        if broker.topology().cluster_version() < WILL_CONTROL_SINCE {
-            let text = "importing retained messages needs Warren 0.5.0 or later on all nodes";
-            return Err(Status::failed_precondition(text));
         }
         let owned = Arc::clone(broker);
         let converting = background::spawn(move || {

@@ -3,9 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use warren_broker_core::definitions::mqtt::{
-    StoreLayout, StoreName, WILL_CONTROL_SINCE, client_hash, client_of,
-};
+use warren_broker_core::definitions::mqtt::{StoreLayout, StoreName, client_hash, client_of};
 use warren_broker_core::dispatch::mqtt_restore::{SessionRestorer, marked_as_restored};
 use warren_broker_core::interchange::Definitions;
 use warren_broker_core::message::MessageParts;
@@ -24,8 +22,6 @@ pub(super) struct MqttStores {
     missing: BTreeMap<String, BTreeSet<Vec<u8>>>,
     /// The state of each session store, by its id in the backup.
     sessions: BTreeMap<u64, SessionRestorer>,
-    /// The wills that the cluster version has not allowed to restore.
-    lost_wills: u64,
     /// The messages that a store was forwarding when the backup began.
     in_transit: u64,
 }
@@ -80,7 +76,6 @@ impl MqttStores {
         (message, is_in_transit): (&[u8], bool),
     ) -> Option<Bytes> {
         let store = target.mqtt_store()?;
-        let is_upgraded = topology.cluster_version() >= WILL_CONTROL_SINCE;
         // The original store has forwarded its messages and has handled its wills itself.
         let is_original = self.is_own_backup && target.id().0 == saved.id;
         if is_in_transit {
@@ -88,7 +83,7 @@ impl MqttStores {
             return None;
         }
         if store == StoreName::Retained {
-            return is_upgraded.then(|| marked_as_restored(message)).flatten();
+            return marked_as_restored(message);
         }
         let missing = self.missing.get(&saved.vhost);
         let had_queue = |name: &[u8]| missing.is_some_and(|it| it.contains(name));
@@ -97,18 +92,7 @@ impl MqttStores {
         if record.is_some() || is_original {
             return record;
         }
-        self.lost_wills += u64::from(!is_upgraded);
-        is_upgraded.then(|| sessions.will(message)).flatten()
-    }
-
-    pub(super) fn fault(&self) -> Option<String> {
-        (self.lost_wills > 0).then(|| {
-            format!(
-                "{} MQTT wills are not restored, because a node runs a version before 0.5.0; their \
-                 devices may be shown as online until they connect again",
-                self.lost_wills
-            )
-        })
+        sessions.will(message)
     }
 
     pub(super) fn note(&self) -> Option<String> {

@@ -15,12 +15,11 @@ use metrics::{counter, describe_counter};
 use serde::{Deserialize, Serialize};
 use warren_broker_core::definitions::mqtt::{StoreName, is_session_name, session_queue};
 use warren_broker_core::interchange::{Definitions, parse};
-use warren_broker_core::message;
 use warren_broker_core::operations::{Actor, Operation};
 use warren_broker_core::shard::backup::{
     LOSSLESS_RESTORES_SINCE, MessageState, Restore, SavedMessage,
 };
-use warren_broker_core::topology::{Queue, Topology};
+use warren_broker_core::topology::Queue;
 use warren_cluster_core::ids::Time;
 
 use super::catalog::{Catalog, SavedQueue, SavedRun};
@@ -28,9 +27,9 @@ use super::conflicts::Conflicts;
 use super::expiring_queues::ExpiringQueues;
 use super::mqtt::{self, MqttStores};
 use super::source::{QueueRun, Source, Window, Windows};
+use super::streams;
 use super::submit::Submitter;
 use super::targets::{self, Target, Targets};
-use super::{shards, streams};
 use crate::background;
 use crate::backup::jobs::Tracker;
 use crate::backup::parts::is_missing_queue;
@@ -101,7 +100,6 @@ impl Source {
     ) -> Result<(), Error> {
         describe_counter!(RESTORED, "Messages that were restored from backups.");
         let broker = &*self.backups.broker;
-        shards::check_version(broker)?;
         let is_lossless = broker.topology().cluster_version() >= LOSSLESS_RESTORES_SINCE;
         let _kept = (!options.dry_run).then(|| KeptQueues::keep(&self.backups.broker));
         let age = self
@@ -194,7 +192,7 @@ impl<'a> Restorer<'a> {
         notes.iter().flatten().for_each(|it| self.tracker.note(it));
         let topology = self.broker.topology();
         let expired = self.expiring.fault(|id| topology.queue(id).is_some());
-        for fault in expired.into_iter().chain(self.mqtt.fault()) {
+        if let Some(fault) = expired {
             self.tracker.fault(&fault);
         }
     }
@@ -483,7 +481,6 @@ impl<'a> Restorer<'a> {
         let stores = topology
             .vhost(&of.vhost)
             .filter(|_| Kind::of(of) == Kind::Sessions);
-        check_protocols(&topology, of, messages)?;
         let client = self.only_client(of);
         for saved in messages {
             if client.is_some_and(|it| !mqtt::belongs_to(it, &saved.message)) {
@@ -531,21 +528,4 @@ impl<'a> Restorer<'a> {
         });
         Ok(())
     }
-}
-
-fn check_protocols(
-    topology: &Topology,
-    of: &SavedQueue,
-    messages: &[SavedMessage],
-) -> Result<(), Error> {
-    if topology.cluster_version() < message::NATIVE_SINCE
-        && messages.iter().any(|it| message::has_native(&it.message))
-    {
-        return Err(Error::Cluster(format!(
-            "{} has messages of a protocol that older nodes cannot store; upgrade all nodes, and \
-             then repeat the restore",
-            of.title()
-        )));
-    }
-    Ok(())
 }

@@ -261,8 +261,7 @@ impl Saver<'_> {
         mut unsaved: VecDeque<Unsaved>,
         catalog: &mut Catalog,
     ) -> Result<(), Error> {
-        let shares_bodies = self.draft.manifest.shares_bodies();
-        let mut builder = Builder::new(shares_bodies);
+        let mut builder = Builder::default();
         while let Some(&(first, _)) = unsaved.front() {
             let mut is_stream = |queue| catalog.queue(queue).is_some_and(|it| it.is_stream);
             let reads_stream = is_stream(first.queue);
@@ -272,7 +271,7 @@ impl Saver<'_> {
             let query = Query::Read {
                 backup: self.snapshot.id,
                 ranges,
-                shares_bodies,
+                shares_bodies: true,
             };
             let messages = match self.snapshot.query_shard(shard, query).await? {
                 Response::Messages(messages) if !messages.is_empty() => messages,

@@ -6,9 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
 use tokio::sync::oneshot;
-use warren_broker_core::shard::backup::{
-    LEASE_MILLIS, MESSAGE_BACKUPS_SINCE, Query, Response, Step, encode_step,
-};
+use warren_broker_core::shard::backup::{LEASE_MILLIS, Query, Response, Step, encode_step};
 use warren_broker_core::shard::effect::Reply;
 use warren_broker_core::shard::input::Input;
 use warren_broker_core::topology::Topology;
@@ -35,14 +33,6 @@ pub(in crate::backup) struct Snapshot {
     pub(super) shards: BTreeSet<ShardId>,
     pub(super) streams: Streams,
     renewal: JoinHandle<()>,
-}
-
-pub(super) fn check_version(broker: &Broker) -> Result<(), Error> {
-    let text = "message backups are available only after all nodes have been upgraded";
-    match broker.topology().cluster_version() >= MESSAGE_BACKUPS_SINCE {
-        true => Ok(()),
-        false => Err(Error::Cluster(text.to_owned())),
-    }
 }
 
 /// Sends a query to the leader of a shard. A missing snapshot is an error.
@@ -96,7 +86,6 @@ pub(super) async fn stored(
 
 impl Snapshot {
     pub(in crate::backup) async fn take(broker: &Arc<Broker>) -> Result<Self, Error> {
-        check_version(broker)?;
         let (id, shards) = (random().max(1), broker.lane().shards());
         let mut snapshot = Self {
             broker: Arc::clone(broker),

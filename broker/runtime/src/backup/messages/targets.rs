@@ -8,8 +8,7 @@ use tokio::time::Instant;
 use warren_broker_core::definitions::mqtt::{StoreLayout, StoreName};
 use warren_broker_core::definitions::{HOLDING_QUEUE, Overflow, QueueKind};
 use warren_broker_core::ids::QueueId;
-use warren_broker_core::shard::backup::{Query, QueueContents, RESTORE_CHECKS_SINCE, Response};
-use warren_broker_core::shard::effect::Reply;
+use warren_broker_core::shard::backup::{Query, QueueContents, Response};
 use warren_broker_core::topology::{Queue, Topology};
 use warren_cluster_core::ids::ShardId;
 
@@ -192,33 +191,12 @@ pub(super) async fn contents(
     targets: &Targets,
 ) -> Result<Vec<(usize, QueueContents)>, Error> {
     let mut all = Vec::new();
-    let is_upgraded = broker.topology().cluster_version() >= RESTORE_CHECKS_SINCE;
     for (shard, some) in batches(targets) {
-        let found = if is_upgraded {
-            let query = Query::Contents(some.iter().map(|it| it.1.id()).collect());
-            match shards::query_shard(broker, shard, query).await? {
-                Response::Contents(found) => Some(found),
-                _ => None,
-            }
-        } else {
-            count(broker, &some).await
+        let query = Query::Contents(some.iter().map(|it| it.1.id()).collect());
+        let Response::Contents(found) = shards::query_shard(broker, shard, query).await? else {
+            return Err(unexpected(shard));
         };
-        let found = found.ok_or_else(|| unexpected(shard))?;
         all.extend(some.iter().map(|it| it.0).zip(found));
     }
     Ok(all)
-}
-
-/// During a rolling upgrade, leaders report only the ready and unacknowledged messages.
-async fn count(broker: &Broker, asked: &[Asked<'_>]) -> Option<Vec<QueueContents>> {
-    let queues = Vec::from_iter(asked.iter().map(|it| it.1.clone()));
-    let contents = |reply| QueueContents {
-        messages: match reply {
-            Reply::Counts { ready, unacked, .. } => ready + unacked,
-            _ => 0,
-        },
-        ..QueueContents::default()
-    };
-    let replies = broker.count(&queues, CREATION_WAIT).await;
-    replies.into_iter().map(|it| it.map(contents)).collect()
 }

@@ -9,7 +9,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tokio::task::JoinSet;
-use warren_broker_core::definitions::{QUOTAS_SINCE, Quota, RowStore};
+use warren_broker_core::definitions::{Quota, RowStore};
 use warren_broker_core::ids::QueueId;
 use warren_broker_core::quotas::{
     ByVhost, MeterDirectory as _, Meters, PERIOD_MILLIS, Report, Sharing, StoredBytes, Tenant,
@@ -96,7 +96,7 @@ impl Periods {
         for name in &self.limited {
             broker.quotas.meter(&Tenant::Vhost(Arc::clone(name)));
         }
-        if lock(&broker.quotas.meters).is_empty() || topology.cluster_version() < QUOTAS_SINCE {
+        if lock(&broker.quotas.meters).is_empty() {
             return None;
         }
         let peers = peers(&cluster);

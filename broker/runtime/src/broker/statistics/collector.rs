@@ -22,7 +22,7 @@ use warren_cluster_core::members::all_shards;
 
 use super::cache::Counted;
 use super::gauges::QueueTotals;
-use super::history::{ARCHIVES_SINCE, Figure, Frame, PERIOD_MILLIS, Pending, Series};
+use super::history::{Figure, Frame, PERIOD_MILLIS, Pending, Series};
 use super::led_queues::{LedQueues, Owner};
 use super::ledger::{Ledger, Totals};
 use super::queue_changes::QueueChanges;
@@ -361,8 +361,7 @@ impl Collector {
             millis = at.elapsed().as_millis() as u64;
             self.compare_node(topology.home(), &summary_before, summary);
             let pending = &mut self.ledger.changes.summary;
-            // An older node subtracts a shard that it hands over, and relies on its addition here.
-            if queues_before.led == queues.led || topology.cluster_version() < ARCHIVES_SINCE {
+            if queues_before.led == queues.led {
                 compare_vhosts(pending, &summary_before, summary);
             } else {
                 compare_kept_shards(pending, &queues_before, queues, |id| owner(topology, id));

@@ -35,7 +35,7 @@ struct Numbers {
     known: u64,
     #[prost(fixed64, tag = "2")]
     newest: u64,
-    /// The sender can read packed consumers. Nodes before 0.4.0 skip this field.
+    /// Always true. Without it, version 0.5.0 would respond in an older format.
     #[prost(bool, tag = "3")]
     reads_packed: bool,
 }
@@ -113,10 +113,7 @@ impl<T: Part> SentVersions<T> {
         };
         push(&mut out, &numbers);
         if known.number != newest {
-            match question.reads_packed {
-                true => part.encode_beyond(&known.part, &mut out),
-                false => part.encode_unpacked(&known.part, &mut out),
-            }
+            part.encode_beyond(&known.part, &mut out);
         }
         Some(out.into())
     }

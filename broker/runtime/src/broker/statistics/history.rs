@@ -8,7 +8,6 @@
 
 pub mod annotations;
 mod archive;
-mod legacy;
 mod recorder;
 mod reporter;
 mod store;
@@ -23,8 +22,6 @@ pub(super) use self::reporter::Reporter;
 pub use self::store::{Past, Range};
 use super::report::ById;
 
-/// From this cluster version on, no node computes its samples from frames.
-pub(super) const ARCHIVES_SINCE: u32 = 4;
 /// The time between two frames, and between two samples.
 pub const PERIOD_MILLIS: u64 = 5000;
 /// Of older samples, one per minute is kept.

@@ -35,11 +35,6 @@ pub(super) trait Part: Counted + Send + Sync + Default + 'static {
     /// value.
     fn encode_beyond(&self, known: &Self, out: &mut Vec<u8>);
 
-    /// Encodes the delta for a node before 0.4.0, which cannot read a [`ConsumerList`].
-    fn encode_unpacked(&self, known: &Self, out: &mut Vec<u8>) {
-        self.encode_beyond(known, out);
-    }
-
     fn decode_beyond(known: &Self, bytes: Bytes) -> Result<Self, Unreadable>;
 }
 
@@ -363,7 +358,7 @@ struct Head {
     /// Sessions that are closed.
     #[prost(uint64, repeated, tag = "3")]
     gone: Vec<u64>,
-    /// Each channel has a delta in `consumers`, instead of a full list in `unpacked_consumers`.
+    /// Always true. Without it, version 0.5.0 would expect consumers in an older format.
     #[prost(bool, tag = "4")]
     is_packed: bool,
 }
@@ -430,8 +425,12 @@ impl Connections {
         let at = channels.binary_search_by_key(&channel.number, |it| it.number);
         at.ok().map(|at| &channels[at].consumers)
     }
+}
 
-    fn encode(&self, known: &Self, is_packed: bool, out: &mut Vec<u8>) {
+impl Part for Connections {
+    const TOPIC: &'static str = "statistics/connections";
+
+    fn encode_beyond(&self, known: &Self, out: &mut Vec<u8>) {
         let open = self.open.iter();
         // The ledger keeps a connection at the same address until it changes.
         let is_known = |id, it| known.open.get(id).is_some_and(|was| Arc::ptr_eq(was, it));
@@ -440,7 +439,7 @@ impl Connections {
         let head = Head {
             changes: Frame::clone(&self.changes),
             gone: gone.map(|id| id.0).collect(),
-            is_packed,
+            is_packed: true,
         };
         push(out, &head);
         // Connections have similar sizes, and reserving avoids copying megabytes as the buffer
@@ -453,34 +452,19 @@ impl Connections {
                 .channels
                 .iter()
                 .any(|it| it.consumers.has_flags());
-            if is_packed && !has_flags && !known.open.contains_key(id) {
+            if !has_flags && !known.open.contains_key(id) {
                 push(out, &**connection);
                 continue;
             }
             let mut connection = Connection::clone(connection);
             for channel in &mut connection.channels {
-                if !is_packed {
-                    let consumers = std::mem::take(&mut channel.consumers);
-                    channel.unpacked_consumers = consumers.iter().collect();
-                } else if let Some(before) = known.consumers_of(*id, channel) {
+                if let Some(before) = known.consumers_of(*id, channel) {
                     channel.consumers = channel.consumers.beyond(before);
                 }
                 channel.consumers.write_flags();
             }
             push(out, &connection);
         }
-    }
-}
-
-impl Part for Connections {
-    const TOPIC: &'static str = "statistics/connections";
-
-    fn encode_beyond(&self, known: &Self, out: &mut Vec<u8>) {
-        self.encode(known, true, out);
-    }
-
-    fn encode_unpacked(&self, known: &Self, out: &mut Vec<u8>) {
-        self.encode(known, false, out);
     }
 
     fn decode_beyond(known: &Self, mut bytes: Bytes) -> Result<Self, Unreadable> {
@@ -497,16 +481,9 @@ impl Part for Connections {
             let id = connection.id();
             for channel in &mut connection.channels {
                 let delta = std::mem::take(&mut channel.consumers);
-                if head.is_packed {
-                    let before = known.consumers_of(id, channel);
-                    channel.consumers = before.cloned().unwrap_or_default();
-                    channel.consumers.apply(delta);
-                } else {
-                    let all = std::mem::take(&mut channel.unpacked_consumers).into_iter();
-                    channel
-                        .consumers
-                        .update(all.map(|it| (it.number, Some(it))));
-                }
+                let before = known.consumers_of(id, channel);
+                channel.consumers = before.cloned().unwrap_or_default();
+                channel.consumers.apply(delta);
             }
             open.insert(id, Arc::new(connection));
         }
@@ -702,9 +679,7 @@ pub struct Channel {
     pub acks_uncommitted: u64,
     #[prost(message, optional, boxed, tag = "11")]
     pub traffic: Option<Box<Counters>>,
-    /// Used only on the wire, to and from nodes before 0.4.0.
-    #[prost(message, repeated, tag = "12")]
-    pub(super) unpacked_consumers: Vec<Consumer>,
+    // Nodes before 0.4.0 used the tag 12.
     #[prost(message, required, tag = "15")]
     pub consumers: ConsumerList,
     /// Its traffic for each of the exchanges and queues that it has used most recently.

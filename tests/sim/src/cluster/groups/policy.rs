@@ -1,7 +1,6 @@
 //! Changes the settings of the ordered queue while it has a backlog. Every policy divides the
 //! messages into the same ordered groups, so all invariants hold across a change.
 
-use warren_broker_core::definitions::grouping::GROUPS_SINCE;
 use warren_broker_core::definitions::{ApplyTo, PolicyKey, PolicyKind, PolicyRow};
 use warren_cluster_core::rows::{Transaction, Write};
 use warren_protocol::FieldTable;
@@ -50,8 +49,7 @@ impl Run {
         nodes.any(|node| {
             let topology = node.definitions();
             let vhost = topology.vhost("/");
-            topology.cluster_version() >= GROUPS_SINCE
-                && vhost.is_some_and(|it| it.policies().get(PolicyKind::User, NAME).is_some())
+            vhost.is_some_and(|it| it.policies().get(PolicyKind::User, NAME).is_some())
         })
     }
 }

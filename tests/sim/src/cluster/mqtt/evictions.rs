@@ -3,7 +3,6 @@
 //! The client may reconnect between the two, and either request may be lost or arrive late.
 
 use bytes::Bytes;
-use warren_broker_core::definitions::mqtt::DEVICES_SINCE;
 use warren_broker_core::dispatch::work::Item;
 use warren_broker_core::endpoint::event::Event;
 use warren_broker_core::ids::Token;
@@ -108,7 +107,7 @@ impl Evictions {
 }
 
 fn send(node: &mut Node, client_id: &[u8], (token, request): (Token, MqttRequest)) -> Option<()> {
-    let topology = Some(node.definitions()).filter(|it| it.cluster_version() >= DEVICES_SINCE)?;
+    let topology = node.definitions();
     let store = topology.vhost("/")?.session_store(client_id)?;
     let owner = Owner {
         session: node.backup_session(),

@@ -106,8 +106,7 @@ fn unsupported_objects_are_reported_and_skipped() {
         "create policy 'ttl' in vhost 'shop'",
         "create operator policy 'cap' in vhost 'shop'",
         "create queue 'dead' in vhost 'shop'",
-        "unsupported queue 'stream' in vhost 'shop': queue type 'stream' is not supported \
-             until all nodes of the cluster have been upgraded",
+        "create queue 'stream' in vhost 'shop'",
         "create queue 'transient' in vhost 'shop'",
         &format!(
             "conflict binding 'inner' -> queue 'plain' with key 'x' in vhost 'shop': no exchange \
@@ -120,7 +119,7 @@ fn unsupported_objects_are_reported_and_skipped() {
         [
             "users, vhosts and permissions: 1 unsupported",
             "vhost '/': 1 in conflict",
-            "vhost 'shop': 1 in conflict, 1 unsupported",
+            "vhost 'shop': 1 in conflict",
         ]
     );
     assert_eq!(plan.transactions, []);
@@ -134,7 +133,7 @@ fn unsupported_objects_are_reported_and_skipped() {
         [
             "1 of users, vhosts and permissions: 1 unsupported",
             "1 object in vhost '/': 1 in conflict",
-            "2 objects in vhost 'shop': 1 in conflict, 1 unsupported",
+            "1 object in vhost 'shop': 1 in conflict",
         ]
     );
 }

@@ -5,7 +5,7 @@ use warren_cluster_core::rows::Write;
 
 use super::*;
 use crate::definitions::links::Component;
-use crate::definitions::{LINK_STATE_SINCE, LinkKey, LinkState, PolicyKind, kind};
+use crate::definitions::{LinkKey, LinkState, PolicyKind, kind};
 
 const OMIT: PlanOptions<'_> = PlanOptions {
     links: Links::Omit,
@@ -28,7 +28,6 @@ fn file(sections: &[(&str, Value)]) -> Definitions {
 
 fn world(sections: &[(&str, Value)]) -> World {
     let mut world = World::new();
-    world.topology.set_cluster_version(LINK_STATE_SINCE);
     assert!(world.import(&file(sections), &OPTIONS).is_whole());
     world
 }
@@ -161,8 +160,7 @@ fn links_of_a_blocked_or_missing_vhost_are_not_started() {
     let all = file(&[upstream("up"), ("exchanges", broken)]);
     let strict = world(&[]).plan(&all, &STRICT);
     assert!(link_steps(&strict).is_empty() && strict.links.lines().is_empty());
-    let mut empty = World::new();
-    empty.topology.set_cluster_version(LINK_STATE_SINCE);
+    let empty = World::new();
     let plan = empty.plan(&all, &ONLY);
     assert_eq!(plan.transactions, []);
     assert_eq!(blocked(&plan), ["vhost 'b': vhost 'b' not found"]);

@@ -134,21 +134,6 @@ fn stored_policies_above_the_budget_stay_in_effect_or_are_reported() {
 }
 
 #[test]
-fn unicode_classes_are_imported_only_after_the_upgrade() {
-    let file = r#"{"vhosts":[{"name":"/"}],"users":[{"name":"u","password_hash":"","tags":""}],
-        "permissions":[{"user":"u","vhost":"/","configure":"","write":"","read":"\\pL"}],
-        "policies":[{"name":"p","vhost":"/","pattern":"\\pL","definition":{"message-ttl":1}}]}"#;
-    let mut world = World::new();
-    for (version, expected) in [(2, 0), (3, 1)] {
-        world.topology.set_cluster_version(version);
-        world.import(&read(file), &OPTIONS);
-        let vhost = world.topology.vhost("/").expect("was created");
-        assert_eq!(vhost.policies().iter().count(), expected);
-        assert_eq!(world.topology.all_grants().count(), expected);
-    }
-}
-
-#[test]
 fn warrens_own_file_keeps_mirroring_keys() {
     let file = read(
         r#"{"policies":[{"name":"ha","vhost":"/","pattern":"","definition":{"ha-mode":"all"}}],

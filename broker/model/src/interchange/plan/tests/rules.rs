@@ -7,8 +7,8 @@ use warren_protocol::table::{FieldTable, FieldValue};
 use super::*;
 use crate::auth::password;
 use crate::definitions::{
-    ARGON_SINCE, BindingKey, DestinationKind, ExchangeKey, ExchangeKind, ExchangeRow,
-    HashingAlgorithm, QueueKey, QueueKind, QueueRow, UserKey, VhostKey,
+    BindingKey, DestinationKind, ExchangeKey, ExchangeKind, ExchangeRow, HashingAlgorithm,
+    QueueKey, QueueKind, QueueRow, UserKey, VhostKey,
 };
 
 const PRESENT: &str = r#"{"vhosts":[{"name":"/"},{"name":"q","default_queue_type":"quorum"}],
@@ -76,10 +76,7 @@ const QUEUES: &[(&str, &[&str])] = &[
     ),
     (
         r#"{"name":"n","vhost":"/","type":"stream"}"#,
-        &[
-            "unsupported queue 'n' in vhost '/': queue type 'stream' is not supported \
-             until all nodes of the cluster have been upgraded",
-        ],
+        &["create queue 'n' in vhost '/'"],
     ),
     (
         r#"{"name":"n","vhost":"/","type":"quorum",
@@ -310,9 +307,9 @@ fn imported_vhosts_and_permissions_are_compared_with_the_existing_ones() {
     );
     assert_plan(
         "vhosts",
-        r#"{"name":"n","default_queue_type":"stream"}"#,
+        r#"{"name":"n","default_queue_type":"lazy"}"#,
         &[
-            "unsupported vhost 'n': default queue type 'stream' is not supported yet; the vhost \
+            "unsupported vhost 'n': default queue type 'lazy' is not supported yet; the vhost \
              keeps its current default",
             "create vhost 'n'",
         ],
@@ -387,25 +384,17 @@ fn imported_password_gets_its_own_salt_and_can_be_verified() {
 }
 
 #[test]
-fn argon2_hashes_are_imported_only_after_the_upgrade() {
+fn argon2_hashes_are_imported() {
     let hash = password::to_base64(&[7; 48]);
     let json = format!(
         r#"{{"users":[{{"name":"a","password_hash":"{hash}"}},{{"name":"b","password":"x"}}]}}"#
     );
-    let imported = |version: u32| {
-        let mut world = World::new();
-        world.topology.set_cluster_version(version);
-        world
-            .topology
-            .set_password_hashing(HashingAlgorithm::Argon2id);
-        world.import(&read(&json), &OPTIONS);
-        let user = |name| world.topology.user(name).map(|user| user.row.algorithm);
-        [user("a"), user("b")]
-    };
-    let own = Some(HashingAlgorithm::Argon2id);
-    assert_eq!(imported(ARGON_SINCE), [own, own]);
-    let old = Some(HashingAlgorithm::Sha256);
-    assert_eq!(imported(ARGON_SINCE - 1), [None, old]);
+    let mut world = World::new();
+    let own = HashingAlgorithm::Argon2id;
+    world.topology.set_password_hashing(own);
+    world.import(&read(&json), &OPTIONS);
+    let user = |name| world.topology.user(name).map(|user| user.row.algorithm);
+    assert_eq!([user("a"), user("b")], [Some(own); 2]);
 }
 
 #[test]
@@ -467,7 +456,8 @@ fn bindings_of_skipped_objects_are_skipped_too() {
             {"name":"late","vhost":"/","type":"x-jms-topic"},
             {"name":"passing","vhost":"/","type":"fanout","durable":false}],
         "queues":[{"name":"amq.gen-1","vhost":"/"},{"name":"q","vhost":"/"},
-            {"name":"log","vhost":"/","type":"stream"}],
+            {"name":"log","vhost":"/","type":"quorum",
+             "arguments":{"x-member-placement-tag":"a"}}],
         "bindings":[
             {"source":"passing","vhost":"/","destination":"amq.gen-1","destination_type":"queue"},
             {"source":"passing","vhost":"/","destination":"q","destination_type":"queue"},
@@ -483,8 +473,8 @@ fn bindings_of_skipped_objects_are_skipped_too() {
             "create vhost '/'",
             "unsupported exchange 'late' in vhost '/': unknown exchange type 'x-jms-topic'",
             "create exchange 'passing' in vhost '/'",
-            "unsupported queue 'log' in vhost '/': queue type 'stream' is not supported \
-             until all nodes of the cluster have been upgraded",
+            "unsupported queue 'log' in vhost '/': argument 'x-member-placement-tag' is not \
+             supported yet",
             "create queue 'q' in vhost '/'",
             "create binding 'passing' -> queue 'q' in vhost '/'",
             "unsupported binding 'amq.rabbitmq.log' -> queue 'q' in vhost '/': exchange \
@@ -551,7 +541,7 @@ fn a_pattern_that_matches_nothing_is_noted() {
 
 #[test]
 fn contents_of_a_new_vhost_are_skipped_if_the_cluster_unit_is_blocked() {
-    let json = r#"{"vhosts":[{"name":"n"},{"name":"s","default_queue_type":"stream"}],
+    let json = r#"{"vhosts":[{"name":"n"},{"name":"s","default_queue_type":"lazy"}],
         "queues":[{"name":"a","vhost":"n"},{"name":"b","vhost":"/"}]}"#;
     let mut world = World::with(PRESENT);
     let strict = world.import(&read(json), &STRICT);

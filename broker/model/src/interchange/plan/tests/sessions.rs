@@ -4,7 +4,7 @@ use warren_cluster_core::ids::ShardId;
 
 use super::*;
 use crate::definitions::changes::create_own_queue;
-use crate::definitions::mqtt::{MQTT_SINCE, StoreLayout, WIDE_LAYOUT_SINCE};
+use crate::definitions::mqtt::{MqttLimits, StoreLayout};
 use crate::interchange::{SessionExpiries, export_with_sessions};
 
 const SESSION: &str = "mqtt-subscription-aqos1";
@@ -144,6 +144,12 @@ fn member_of(group: &str) -> Definitions {
     read(&file.to_string())
 }
 
+/// The number of queues without the stores, which an import of sessions also creates.
+fn imported_queues(world: &World) -> usize {
+    let queues = world.topology.queues();
+    queues.filter(|it| it.mqtt_store().is_none()).count()
+}
+
 #[test]
 fn session_in_use_keeps_its_new_group_and_the_group_that_it_has_left_stays_unbound() {
     let (left, joined) = ("mqtt-share-left/t", "mqtt-share-joined/t");
@@ -158,7 +164,7 @@ fn session_in_use_keeps_its_new_group_and_the_group_that_it_has_left_stays_unbou
         let vhost = world.topology.vhost("/").expect("it was imported");
         let bound = BTreeSet::from_iter(vhost.bindings().map(|it| it.destination.to_text()));
         assert_eq!(Vec::from_iter(bound), [joined, SESSION]);
-        assert_eq!(vhost.queues().count(), 3);
+        assert_eq!(imported_queues(&world), 3);
     }
 }
 
@@ -171,9 +177,9 @@ fn interrupted_import_leaves_no_session_without_its_subscriptions() {
     for planned in &plan.transactions {
         world.commit(planned.store, &planned.transaction);
         let vhost = world.topology.vhost("/").expect("it comes first");
-        assert_eq!(vhost.bindings().count(), 3 * vhost.queues().count());
+        assert_eq!(vhost.bindings().count(), 3 * imported_queues(&world));
     }
-    assert_eq!(world.topology.queues().count(), clients.len());
+    assert_eq!(imported_queues(&world), clients.len());
 }
 
 #[test]
@@ -191,10 +197,10 @@ fn interrupted_import_leaves_no_large_session_with_only_one_of_its_queues() {
     for planned in &plan.transactions {
         world.commit(planned.store, &planned.transaction);
         let vhost = world.topology.vhost("/").expect("it comes first");
-        let expected = keys.len() * vhost.queues().count();
+        let expected = keys.len() * imported_queues(&world);
         assert_eq!(2 * vhost.bindings().count(), expected);
     }
-    assert_eq!(world.topology.queues().count(), 2 * clients.len());
+    assert_eq!(imported_queues(&world), 2 * clients.len());
 }
 
 fn create_stores(layout: StoreLayout) -> Transaction {
@@ -212,7 +218,6 @@ fn no_transaction_of_an_import_for_wide_stores_commits_after_narrow_stores() {
     let clients = Vec::from_iter((0..1500).map(|it| format!("{it:0>200}")));
     for has_narrow_stores in [false, true] {
         let mut world = World::with(r#"{"vhosts":[{"name":"/"}]}"#);
-        world.topology.set_cluster_version(WIDE_LAYOUT_SINCE);
         let plan = world.plan(&sessions(&clients, &["a", "b", "c"]), &OPTIONS);
         assert!(plan.transactions.len() > 1);
         if has_narrow_stores {
@@ -230,15 +235,18 @@ fn no_transaction_of_an_import_for_wide_stores_commits_after_narrow_stores() {
 
 #[test]
 fn imported_sessions_conflict_with_stores_of_the_other_layout_in_either_order() {
-    for (version, other, order) in [
-        (MQTT_SINCE, StoreLayout::Wide, [0, 1]),
-        (MQTT_SINCE, StoreLayout::Wide, [1, 0]),
-        (WIDE_LAYOUT_SINCE, StoreLayout::Narrow, [0, 1]),
-        (WIDE_LAYOUT_SINCE, StoreLayout::Narrow, [1, 0]),
+    for (sessions, other, order) in [
+        (100, StoreLayout::Wide, [0, 1]),
+        (100, StoreLayout::Wide, [1, 0]),
+        (1_000_000, StoreLayout::Narrow, [0, 1]),
+        (1_000_000, StoreLayout::Narrow, [1, 0]),
     ] {
         let stores = create_stores(other);
         let mut world = World::with(r#"{"vhosts":[{"name":"/"}]}"#);
-        world.topology.set_cluster_version(version);
+        world.topology.set_mqtt_limits(MqttLimits {
+            sessions,
+            ..MqttLimits::default()
+        });
         let plan = world.plan(&file(SESSION, "{}"), &OPTIONS);
         assert_eq!(plan.transactions.len(), 1);
         let both = [&plan.transactions[0].transaction, &stores];

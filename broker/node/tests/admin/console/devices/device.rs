@@ -6,7 +6,6 @@ use std::sync::Arc;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
-use warren_broker_core::definitions::mqtt::DEVICES_SINCE;
 use warren_config::protocols::OptionalProtocol;
 use warren_net::listener::accept_optional;
 use warren_runtime::ports::Service;
@@ -45,8 +44,8 @@ impl Site {
             config.protocols.enabled.insert(OptionalProtocol::Mqtt);
         })
         .await;
-        let is_upgraded = async || node.broker.topology().cluster_version() >= DEVICES_SINCE;
-        eventually("the cluster has its version", is_upgraded).await;
+        let has_version = async || node.broker.topology().has_cluster_version();
+        eventually("the cluster has its version", has_version).await;
         node.broker.begin_serving(64);
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("listens");
         let mqtt = listener.local_addr().expect("is bound");

@@ -51,7 +51,6 @@ impl World {
             has_daily_backups: false,
             memory: Memory::default(),
         };
-        world.topology.set_cluster_version(4);
         for name in ["a", "b"] {
             world.put(VhostKey { name }.encode(), VhostRow::default().encode());
         }

@@ -19,7 +19,6 @@ use warren_cluster_core::ids::NodeId;
 
 use super::annotations::{Annotation, KnownPolicy, Member};
 use super::archive::{Archive, ArchiveCopy, Period};
-use super::legacy::{self, RecentFrames};
 use super::reporter::{PeriodReport, Reporter};
 use super::store::{History, Observation, period_at};
 use super::{Key, Past, Series};
@@ -27,7 +26,6 @@ use crate::background;
 use crate::broker::statistics::peers::answer_with;
 use crate::broker::statistics::{Snapshot, Subject};
 use crate::broker::{Broker, events};
-use crate::lock::lock;
 
 const REPORT: &str = "statistics/period";
 const ARCHIVE: &str = "statistics/archive";
@@ -78,7 +76,6 @@ pub(in crate::broker::statistics) struct Recorder {
     reports: watch::Sender<VecDeque<OwnReport>>,
     archive: Arc<Mutex<Archive>>,
     connections: Arc<Mutex<Arc<History>>>,
-    legacy: std::sync::Mutex<RecentFrames>,
 }
 
 #[derive(Clone, Copy, Message)]
@@ -109,7 +106,6 @@ impl Recorder {
     pub(in crate::broker::statistics) async fn reset(&self) {
         *self.archive.lock().await = Archive::default();
         *self.connections.lock().await = Arc::default();
-        *lock(&self.legacy) = RecentFrames::default();
     }
 
     /// The current period's report, with the increments of the reports after the `received` one.
@@ -149,16 +145,6 @@ pub(in crate::broker::statistics) fn start(broker: &Arc<Broker>, cluster: &Clust
         let encode = move || Bytes::from(history.extract(first, key.map(Key)).encode_to_vec());
         background::spawn(encode).await.ok()
     });
-    answer_with(
-        broker,
-        cluster,
-        legacy::TOPIC,
-        |broker, request| async move {
-            let frames = lock(&broker.statistics.recorder.legacy).clone();
-            let encode = move || frames.answer(request, events::now_millis());
-            background::spawn(encode).await.ok()?
-        },
-    );
     let reports = broker.statistics.recorder.reports.subscribe();
     spawn(keep(Arc::downgrade(broker), reports));
 }
@@ -290,8 +276,6 @@ impl Broker {
                 });
             }
             let frame = &*snapshot.connections.changes;
-            let frames = || [&summary.changes, snapshot.queues.changes.frame(), frame];
-            lock(&broker.statistics.recorder.legacy).record(topology.cluster_version(), frames);
             let seen = Observation {
                 increments: frame.changes.iter().collect(),
                 is_counted: true,

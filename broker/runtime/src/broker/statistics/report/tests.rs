@@ -57,7 +57,7 @@ fn only_changed_connections_are_sent() {
 }
 
 #[test]
-fn only_changed_consumers_are_sent_unless_the_peer_is_older() {
+fn only_changed_consumers_are_sent() {
     let part = |channel: &Channel| {
         let channels = vec![channel.clone()];
         let connection = Arc::new(Connection {
@@ -90,13 +90,10 @@ fn only_changed_consumers_are_sent_unless_the_peer_is_older() {
     assert!(listed.eq((100..=5001).map(|it| (it, if it == 700 { 3 } else { 0 }))));
     assert_eq!(channel.consumers.count(), 4902);
 
-    let (now, mut unpacked) = (part(&channel), Vec::new());
-    now.encode_unpacked(&known, &mut unpacked);
-    let packed = beyond(&now, &known);
-    assert!(packed.len() < 500 && unpacked.len() > 20_000);
-    for bytes in [packed, unpacked.into()] {
-        assert_eq!(Connections::decode_beyond(&known, bytes).as_ref(), Ok(&now));
-    }
+    let now = part(&channel);
+    let delta = beyond(&now, &known);
+    assert!(delta.len() < 500);
+    assert_eq!(Connections::decode_beyond(&known, delta), Ok(now));
 }
 
 #[test]
