@@ -29,7 +29,7 @@ pub enum Kind {
     /// A numbered batch that the leader refused. It is logged so that its number has an outcome.
     Refused = 4,
     /// The part of a numbered batch that the leader accepted. It is applied, and its outcome is
-    /// [`Outcome::Refused`]. Needs cluster version 4.
+    /// [`Outcome::Refused`].
     Partial = 5,
 }
 

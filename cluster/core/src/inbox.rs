@@ -151,8 +151,6 @@ pub struct Corruption {
 #[derive(Debug)]
 pub struct Recovery {
     pub shard: ShardId,
-    /// Whether all nodes can read a [`Write::Leap`], with which recovered definitions begin.
-    pub may_leap: bool,
     /// Whether a replica without any state starts the shard empty.
     pub may_start_empty: bool,
     /// Writes that recovered definitions apply before any waiting transaction.

@@ -76,14 +76,8 @@ pub(super) async fn commit_all(
             .for_each(|it| notes.push(it));
     }
     sum.notes.extend(notes.lines());
-    plan_and_commit(
-        None,
-        broker,
-        last_part(vhosts),
-        (omit, Part::Last),
-        listener,
-    )
-    .await?;
+    let last = last_part(vhosts);
+    plan_and_commit(None, broker, last, (omit, Part::Last), listener).await?;
     if options.links == Links::Last {
         let only = ImportOptions {
             links: Links::Only,

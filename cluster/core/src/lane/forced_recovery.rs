@@ -18,23 +18,17 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         self.installs.forget_deferred(shard);
         self.prepare_recovery(shard, recovery.may_start_empty, now)
             .map_err(|cause| Error::Consensus { shard, cause })?;
-        if recovery.may_leap {
-            // The version jumps past all lost writes, because queue shards may still use their
-            // versions: as queue ids, and to refuse older options.
-            let to = self.rows[DEFINITIONS]
-                .machine()
-                .version()
-                .beyond_lost(now.wall);
-            writes.insert(0, Write::Leap(to));
-        }
+        // The version jumps past all lost writes, because queue shards may still use their
+        // versions: as queue ids, and to refuse older options.
+        let version = self.rows[DEFINITIONS].machine().version();
+        writes.insert(0, Write::Leap(version.beyond_lost(now.wall)));
         let first = (shard == ShardId::DEFINITIONS).then(|| Transaction {
             preconditions: Vec::new(),
             writes,
         });
         let first = first.as_ref().map(Transaction::batch);
         with_replica!(self, shard, it => it.recover(first, now.wall));
-        // An empty state becomes durable only through a checkpoint. Cluster version 1 also needs a
-        // checkpoint to store the members.
+        // An empty state becomes durable only through a checkpoint.
         self.store.log.request_checkpoint(shard);
         self.dirty.insert(shard);
         self.ticker.wake();

@@ -5,8 +5,7 @@
 //! - The numbers of outgoing and incoming requests are bounded.
 //! - A body that no replica had is requested again periodically, and whenever a node connects.
 //!
-//! A request is a transfer message without a checkpoint. Older versions ignore it, so the next
-//! replica is asked after a timeout.
+//! A request is a transfer message without a checkpoint.
 
 use bytes::Bytes;
 

@@ -26,7 +26,7 @@ pub enum ClientMessage {
     Input { seq: Seq, bytes: Parts },
     /// Effects for the sessions of the receiving node.
     Effect { seq: Seq, bytes: Parts },
-    /// Effects without the bodies that the receiver's replica has. Needs cluster version 5.
+    /// Effects without the bodies that the receiver's replica has.
     ShortEffect { seq: Seq, bytes: Bytes },
     /// Acknowledges the items up to `received`. The results of the inputs up to `acked_below` are
     /// committed. `resend` requests a retransmission. If `acked_below` exceeds `received`, the
@@ -36,7 +36,7 @@ pub enum ClientMessage {
         acked_below: Seq,
         resend: bool,
     },
-    /// The next batches of `origin` follow the inputs up to `last`. Needs cluster version 5.
+    /// The next batches of `origin` follow the inputs up to `last`.
     InputsSent { origin: OriginId, last: Seq },
 }
 

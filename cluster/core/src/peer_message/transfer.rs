@@ -50,10 +50,10 @@ pub enum TransferKind {
     Chunk {
         offset: u64,
         bytes: Bytes,
-        /// The bytes are compressed. Since cluster version 3.
+        /// The bytes are compressed.
         is_packed: bool,
     },
-    /// The receiver has no disk space for the missing bodies. Since cluster version 3.
+    /// The receiver has no disk space for the missing bodies.
     NoSpace,
     /// The receiver requests these bodies.
     PullBodies(Vec<BodyOf>),

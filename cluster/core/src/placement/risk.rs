@@ -115,7 +115,7 @@ impl Cluster {
         }
     }
 
-    /// Whether both nodes list each other. A node before 0.5.0 reports no list, and is believed to.
+    /// Whether both nodes list each other. A node whose lane has ended reports no list.
     fn is_mutual(
         &self,
         one: NodeId,

@@ -66,7 +66,7 @@ const CLAIM_AGAIN: ClientMessage = ClientMessage::Ack {
     resend: true,
 };
 /// Tells a node that the leader had its claim, but has declared it down since. A retransmission of
-/// that claim would be ignored. Nodes before 0.4.0 treat this like [`CLAIM_AGAIN`].
+/// that claim would be ignored.
 const CLAIM_REVOKED: ClientMessage = ClientMessage::Ack {
     received: Seq(0),
     acked_below: Seq(1),

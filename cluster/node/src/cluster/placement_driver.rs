@@ -205,10 +205,7 @@ impl PlacementDriver {
             }
             Purpose::CleanUpReplicas => {}
             Purpose::RaiseVersion(version) => {
-                tracing::info!(
-                    version,
-                    "raising the cluster version, because all nodes support the new version"
-                );
+                tracing::info!(version, "raising the cluster version");
             }
             Purpose::WithdrawKey => {
                 tracing::info!(

@@ -50,7 +50,6 @@ pub(crate) fn recover_here(
     }
     registrar.lane.recover(Recovery {
         shard: status.shard,
-        may_leap: true,
         may_start_empty: request.may_start_empty,
         writes,
     });

@@ -29,7 +29,6 @@ use super::symptoms::{Sample, Watcher};
 use crate::background;
 use crate::broker::Broker;
 use crate::broker::events::now_millis;
-use crate::broker::statistics::ViewScope;
 use crate::lock::lock;
 
 /// The response is a [`NodeReport`]. A request that is not empty means [`Freshness::Current`].
@@ -148,10 +147,9 @@ impl Broker {
             let cluster = cluster.ok_or_else(|| Status::unavailable("the node is starting"))?;
             let (overview, responses) =
                 tokio::join!(cluster.overview(), query(&cluster, freshness));
-            let mut nodes = background::spawn(move || parse(responses))
+            let nodes = background::spawn(move || parse(responses))
                 .await
                 .map_err(|_| stopping())?;
-            self.add_older_nodes(&overview, &mut nodes).await;
             let broker = Arc::clone(self);
             let assessing = background::spawn(move || {
                 let health = broker.assess(&cluster, &overview, &nodes);
@@ -192,26 +190,6 @@ impl Broker {
     pub fn queue_problems(&self) -> QueueProblems {
         let health = self.last_health().unwrap_or_default();
         QueueProblems::new(health, &self.topology(), now_millis())
-    }
-
-    /// A node before 0.4.0 reports its alarms only with its statistics.
-    async fn add_older_nodes(
-        self: &Arc<Self>,
-        overview: &Overview,
-        nodes: &mut BTreeMap<NodeId, NodeReport>,
-    ) {
-        let is_missing = |id: &NodeId| overview.nodes[id].is_ok() && !nodes.contains_key(id);
-        let has_all = !overview.nodes.keys().any(is_missing);
-        if has_all {
-            return;
-        }
-        let Ok(view) = timeout(RESPONSE_LIMIT, self.view(ViewScope::SUMMARIES)).await else {
-            return;
-        };
-        for (node, summary) in view.summaries() {
-            let report = || NodeReport::of_process(&summary.process);
-            nodes.entry(node.id).or_insert_with(report);
-        }
     }
 
     fn assess(

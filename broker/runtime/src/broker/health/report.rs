@@ -12,13 +12,12 @@ use super::limits::{RetainedStore, Usage};
 use super::memory_use::ShardMemory;
 use crate::broker::backup_state::Status;
 use crate::broker::statistics::rejections::RejectionSeries;
-use crate::broker::statistics::report::Process;
 use crate::broker::statistics::suspensions::SuspendedClients;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct NodeReport {
-    /// False if only `resources` is known, as for a node before 0.4.0.
+    /// Nodes of 0.5.0 use only `resources` unless this is set.
     pub(super) is_complete: bool,
     pub(super) resources: Resources,
     /// It has started, and is neither stopping nor in maintenance.
@@ -111,21 +110,4 @@ pub(super) struct Omitted {
     pub(super) count: u64,
 }
 
-impl NodeReport {
-    /// The report of a node that has sent only its statistics.
-    pub(super) fn of_process(process: &Process) -> Self {
-        Self {
-            resources: Resources {
-                memory_used: process.memory_used,
-                memory_limit: process.memory_limit,
-                memory_alarm: process.memory_alarm,
-                connections: 0,
-                disk_free: process.disk_free,
-                disk_free_limit: process.disk_free_limit,
-                disk_alarm: process.disk_alarm,
-                disk_is_bypassed: process.disk_is_bypassed,
-            },
-            ..Self::default()
-        }
-    }
-}
+impl NodeReport {}

@@ -1,7 +1,7 @@
 //! Judges the memory, the disks, the backups and the providers of the nodes that respond.
 
 use warren_cluster_core::ids::NodeId;
-use warren_cluster_core::placement::driver::{Report, replicas};
+use warren_cluster_core::placement::driver::Report;
 
 use super::assess::{Assessor, Suspicion};
 use super::finding::Object;
@@ -55,13 +55,7 @@ pub(super) fn assess(assessor: &mut Assessor<'_>) {
 }
 
 fn add_disk(assessor: &mut Assessor<'_>, id: NodeId, report: &Report) {
-    // An older node reports its disk only to the lanes of other nodes.
-    let mut impaired = replicas(assessor.facts.replicas).flat_map(|it| it.health.impaired());
-    let is_full = match report.disk {
-        Some(disk) => disk.free_bytes.is_none(),
-        None => impaired.any(|it| it.node() == id),
-    };
-    if is_full {
+    if report.disk.is_some_and(|it| it.free_bytes.is_none()) {
         let cause = "The disk is full, so the node stores no new messages.";
         assessor.add_of_node(Kind::DiskFull, id, cause.to_owned());
     }

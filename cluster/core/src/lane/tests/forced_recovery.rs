@@ -27,7 +27,6 @@ pub(super) fn put(net: &mut Net, at: usize, number: u64) {
 fn recover(net: &mut Net, at: usize, shard: ShardId) {
     let recovery = Recovery {
         shard,
-        may_leap: true,
         may_start_empty: false,
         writes: Vec::new(),
     };
@@ -315,7 +314,6 @@ fn start_empty(net: &mut Net, at: usize) {
     net.input(at, Input::AddReplica { shard, replica });
     let recovery = Recovery {
         shard,
-        may_leap: true,
         may_start_empty: true,
         writes: Vec::new(),
     };

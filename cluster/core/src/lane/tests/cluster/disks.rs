@@ -277,7 +277,6 @@ fn a_leader_can_be_recovered_if_its_only_follower_has_no_space() {
         .inputs
         .push_back(Input::Recover(Recovery {
             shard: SHARD,
-            may_leap: false,
             may_start_empty: false,
             writes: Vec::new(),
         }));
