@@ -48,6 +48,8 @@ pub(super) struct Path {
     /// The number of the latest round.
     rounds: u64,
     probed_at: Option<Instant>,
+    /// The round of the large probe on the link that has had no response.
+    large_probe: Option<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -145,7 +147,22 @@ impl Path {
         self.overdue = class;
     }
 
+    /// Whether the link gets a large probe in this round. It has at most one in flight, because a
+    /// small probe behind that one proves the same.
+    pub(super) fn take_large_probe(&mut self) -> bool {
+        let is_free = self.large_probe.is_none();
+        self.large_probe.get_or_insert(self.rounds);
+        is_free
+    }
+
+    pub(super) fn set_linked(&mut self, is_linked: bool) {
+        (self.is_linked, self.large_probe) = (is_linked, None);
+        self.restart_round();
+    }
+
     pub(super) fn note_response(&mut self, number: u64, via: Option<NodeId>, now: Instant) {
+        self.large_probe
+            .take_if(|it| via.is_none() && *it <= number);
         if let Some(round) = self.round.as_mut().filter(|_| number == self.rounds) {
             round.first_response_at.get_or_insert(now);
             round.has_direct_response |= via.is_none();
@@ -164,8 +181,6 @@ impl Path {
     pub(super) fn take_probe(&mut self, now: Instant) -> Option<Probe> {
         let suspects_link = self.suspects_link(now);
         let interval = match self.round {
-            // These probes are large, and the network may be slow.
-            Some(_) if self.is_overdue() => LINK_SILENCE_MILLIS,
             Some(_) if self.is_searching(now) || self.is_suspected_by_peer => PROBE_MILLIS,
             Some(_) => SUSPECT_MILLIS,
             None if self.via.is_some() => 2 * PROBE_MILLIS,
@@ -310,6 +325,16 @@ mod tests {
             assert_eq!(path.choose(0, later), relay.filter(|_| expected));
             assert_eq!(path.has_failed(later), expected, "{heard_at:?}");
         }
+    }
+
+    #[test]
+    fn link_has_at_most_one_large_probe_in_flight() {
+        let mut path = Path::default();
+        assert!(path.take_large_probe());
+        path.note_response(0, Some(NodeId(3)), Instant(0));
+        assert!(!path.take_large_probe());
+        path.note_response(0, None, Instant(0));
+        assert!(path.take_large_probe());
     }
 
     #[test]

@@ -48,8 +48,7 @@ impl Peers {
     /// Records that this node's link to `node` was established or lost.
     pub(in crate::lane) fn set_link(&mut self, node: NodeId, is_linked: bool) {
         let path = &mut self.peer(node).path;
-        path.is_linked = is_linked;
-        path.restart_round();
+        path.set_linked(is_linked);
         match (path.via, is_linked) {
             (None, true) => self.note_change(node, RouteChange::Connected),
             (None, false) => self.note_change(node, RouteChange::Disconnected),
@@ -174,15 +173,17 @@ impl Peers {
             round,
             suspects_link,
         };
-        let signal = match probe.class != TrafficClass::Control && self.pads_probes {
+        let is_padded = probe.class != TrafficClass::Control && self.pads_probes;
+        let signal = |is_first: bool| match is_padded && is_first {
             true => Signal::LargeProbe { round },
             false => small,
         };
-        self.signal_on(probe.class, node, None, signal);
-        let path = &self.peer(node).path;
+        let path = &mut self.peer(node).path;
         let (current, is_overdue) = (path.via, path.is_overdue());
+        let direct = signal(is_padded && path.take_large_probe());
+        self.signal_on(probe.class, node, None, direct);
         if current.is_some() && is_overdue {
-            self.signal_on(probe.class, node, current, signal);
+            self.signal_on(probe.class, node, current, signal(probe.attempt == 0));
         } else if current.is_some() {
             // The relay's marks show that it works, and a probe must not wait in its backlog.
             self.signal(node, current, small);
@@ -192,7 +193,11 @@ impl Peers {
         }
         let mut relays = self.nodes_where(|peer| peer.path.may_relay(self.now));
         relays.retain(|relay| *relay != node && Some(*relay) != current);
-        let first = spread.wrapping_add(probe.attempt * RELAYS_PROBED_MAX) % relays.len().max(1);
+        let tried = probe.attempt * RELAYS_PROBED_MAX;
+        let first = spread.wrapping_add(tried) % relays.len().max(1);
+        // Beside a working relay, the others are first tried in the second attempt.
+        let skipped = usize::from(current.is_some() && !is_overdue) * RELAYS_PROBED_MAX;
+        let signal = signal(tried < skipped + relays.len());
         relays.rotate_left(first);
         for relay in relays.into_iter().take(RELAYS_PROBED_MAX) {
             self.signal_on(probe.class, node, Some(relay), signal);

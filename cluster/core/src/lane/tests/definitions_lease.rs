@@ -495,7 +495,9 @@ fn node_that_applies_a_change_and_a_removal_in_one_step_waits_for_the_removed_me
     let transaction = std::mem::take(&mut net.nodes[leader].inputs);
     net.stalled = Some(slow);
     others().for_each(|at| net.link(at, removed));
-    net.pass(240);
+    while fresh(&net, removed) == 0 {
+        net.pass(40);
+    }
     others().for_each(|at| net.unlink(at, removed));
     net.nodes[leader].inputs = transaction;
     remove(&mut net, leader, removed);
