@@ -28,48 +28,34 @@ macro_rules! with_replica {
 mod admission;
 mod append_groups;
 mod background;
-
-mod chunk_window;
 mod clock;
 mod commits;
 mod connections;
-mod definitions_lease;
+mod definitions;
 mod dirty_shards;
-mod disks;
-mod fetch_local_rows;
-mod forced_recovery;
 mod heartbeats;
-mod held_publishes;
 mod inputs;
-mod install;
-mod large_entries;
 mod leadership;
 mod leases;
 mod lifecycle;
-mod local_rows;
 mod options;
 mod peers;
+mod rebuild;
 mod receive;
-mod reconcile;
 mod recovery;
 mod remote_batches;
 mod remote_queues;
-mod remove_replica;
-mod repair;
-mod row_catch_up;
-mod row_sync;
 mod run;
-mod stalled_batches;
+mod shards;
 mod status;
 mod store;
 #[cfg(test)]
 mod tests;
 mod ticks;
-mod transfer;
 mod waits;
 
 pub use crate::ids::founding;
-use crate::ids::{Instant, NodeId, Now, ShardId, Term};
+use crate::ids::{Instant, NodeId, Now, ShardId};
 use crate::inbox::{Inbox, Outputs};
 pub use crate::limits::Limits;
 pub use crate::log::WriteTimes;
@@ -77,7 +63,6 @@ use crate::log::disk::{DiskError, Op};
 use crate::machine::{Machine, Malformed};
 pub use crate::replica::Head;
 use crate::replica::Replica;
-use crate::rows::{Rows, WaitFor};
 pub use crate::status::{CatchUp, DiskStatus, Failures, PeerStatus, ShardHealth, ShardStatus};
 pub use admission::DiskAlarm;
 pub use clock::WALL_CLOCK_GAIN_MILLIS;
@@ -85,30 +70,31 @@ pub use options::Options;
 pub use status::{LaneMemory, LaneMetrics};
 pub use waits::{Wait, WaitCause};
 
+use admission::Admission;
+use admission::disks::Disks;
+use admission::held_publishes::HeldPublishes;
+use admission::large_entries::LargeEntryQueue;
+use admission::stalled_batches::StalledBatches;
 use clock::WallClock;
 use commits::CommitTracker;
-use definitions_lease::DefinitionsLease;
-use dirty_shards::DirtyShards;
-use disks::Disks;
-use fetch_local_rows::RowFetches;
+use definitions::Definitions;
+use definitions::fetch_local_rows::RowFetches;
+use definitions::lease::DefinitionsLease;
+use definitions::reconcile::Reconciler;
+use definitions::row_catch_up::RowCatchUp;
+use definitions::row_sync::RowSync;
 use heartbeats::Heartbeats;
-use held_publishes::HeldPublishes;
-use install::Installs;
-use large_entries::LargeEntryQueue;
 use leadership::Leadership;
 use leases::LeaseRenewals;
 use lifecycle::Lifecycle;
 use peers::Peers;
-use reconcile::Reconciler;
+use rebuild::Rebuild;
+use rebuild::install::Installs;
+use rebuild::remove_replica::ReplicaRemovals;
+use rebuild::repair::Repairs;
+use rebuild::transfer::Transfers;
 use remote_queues::RemoteQueues;
-use remove_replica::ReplicaRemovals;
-use repair::Repairs;
-use row_catch_up::RowCatchUp;
-use row_sync::RowSync;
-use stalled_batches::StalledBatches;
-use store::SharedResources;
-use ticks::Ticker;
-use transfer::Transfers;
+use shards::Shards;
 use waits::Waits;
 
 /// The position in `Lane::rows` of the replicated definitions, which are shard 0.
@@ -188,24 +174,10 @@ pub enum Error {
 /// [`Input::Reconciled`]: crate::inbox::Input::Reconciled
 /// [`Origin`]: crate::origin::Origin
 pub struct Lane<M: Machine, T> {
-    options: Options,
-
-    // The shards.
-    /// This node's unlogged queues at position 0, and queue shard `n` at position `n`. A shard that
-    /// this node does not host has a vacant replica, which forwards work to the leader.
-    queues: Vec<Replica<M, T>>,
-    /// The effects of each of `queues` that are not yet routed to a node.
-    emitted: Vec<Vec<M::Effect>>,
-    /// The replicas at [`DEFINITIONS`] and [`LOCAL_ROWS`].
-    rows: [Replica<Rows, WaitFor<T>>; 2],
+    shards: Shards<M, T>,
     remote_queues: RemoteQueues<M, T>,
-    store: SharedResources,
     commits: CommitTracker,
-
-    // Scheduling.
     lifecycle: Lifecycle,
-    dirty: DirtyShards,
-    ticker: Ticker,
     heartbeats: Heartbeats,
 
     // Other nodes: their connections, clocks and disks.
@@ -264,10 +236,10 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         // Any phase can queue messages. Sending them last combines them into few envelopes.
         self.send_messages(now, outputs);
         Ok(has_background_work
-            || self.store.log.wants_work()
+            || self.shards.store.log.wants_work()
             || self.installs.is_staging()
-            || !self.dirty.is_empty()
-            || self.repairs.has_work(&self.store.log))
+            || !self.shards.dirty.is_empty()
+            || self.repairs.has_work(&self.shards.store.log))
     }
 
     /// Phase 1: reads the clocks and runs the timers. Returns the time that the step uses, which is
@@ -277,14 +249,14 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         self.peers.advance(now.mono);
         self.invalidate_leases_after_pause(now.mono);
         if self.paused_after() <= now.mono {
-            self.store.log.process_resumed(now.mono);
+            self.shards.store.log.process_resumed(now.mono);
         }
-        self.store.definitions_version = self.rows[DEFINITIONS].machine().version();
+        self.shards.store.definitions_version = self.shards.rows[DEFINITIONS].machine().version();
         if self.lifecycle.take_first_step() {
-            self.emit_initial_rows(outputs);
+            self.shards.emit_initial_rows(outputs);
         }
         self.tick(now, outputs);
-        self.send_heartbeats(now);
+        self.heartbeats.send_heartbeats(&mut self.shards, now);
         now
     }
 
@@ -295,10 +267,10 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         inputs: &mut Inbox<M::Input, T>,
         outputs: &mut Outputs<M::Effect, T>,
     ) -> Result<(), Error> {
-        if self.store.log.space_for_publishes().is_none() {
+        if self.shards.store.log.space_for_publishes().is_none() {
             // The estimate is updated in every step, because dead letters could use up the reserve
             // between two measurements of the disk.
-            self.estimate_checkpoints();
+            self.shards.estimate_checkpoints();
         }
         self.handle_inputs(now, inputs, outputs)?;
         // This follows the inputs, because a link is not silent if its packets wait in the inbox.
@@ -307,27 +279,28 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         self.invalidate_leases_after_pause(now.mono);
         outputs.deliveries_requeued |=
             self.lease_renewals.take_invalidation() && !self.peers.is_empty();
-        self.review_disks_if_changed(now.mono);
+        Admission::of(self).review_disks_if_changed(now.mono);
         self.retry_stalled_batches(now, outputs);
         Ok(())
     }
 
     /// Phase 3: proposes, appends and applies in the dirty shards, and reports new leaderships.
     fn run_shards(&mut self, now: Now, outputs: &mut Outputs<M::Effect, T>) -> Result<(), Error> {
-        self.dirty.insert_due(now.mono);
+        self.shards.dirty.insert_due(now.mono);
         self.run_dirty_shards(now, outputs)?;
-        self.release_held_publishes(now, outputs);
+        Admission::of(self).release_held_publishes(now, outputs);
         self.announce_leaderships(now.mono, outputs);
-        self.resume_reconciling(outputs);
+        self.reconciler
+            .resume_reconciling(&mut self.shards, outputs);
         Ok(())
     }
 
     /// Phase 4: continues long-running jobs. Returns true if background work remains.
     fn run_maintenance(&mut self, now: Now, outputs: &mut Outputs<M::Effect, T>) -> bool {
-        self.send_transfers(now.mono);
-        self.continue_installs(now, outputs);
-        self.continue_replica_removals();
-        self.continue_repairs(now.mono, outputs);
+        Rebuild::of(self).send_transfers(now.mono);
+        Rebuild::of(self).continue_installs(now, outputs);
+        Rebuild::of(self).continue_replica_removals();
+        Rebuild::of(self).continue_repairs(now.mono, outputs);
         // The log writes one checkpoint at a time, so routine checkpoints come after those above.
         self.run_background_work(now, outputs)
     }
@@ -335,13 +308,13 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     /// Phase 5: hands the log's writes to the disk, and selects the large batches that the next
     /// step may propose.
     fn submit_writes(&mut self, now: Now, ops: &mut Vec<Op>) -> Result<(), Error> {
-        self.defer_syncs_if_alone();
-        self.store.log.submit(now.mono, ops);
+        self.shards.defer_syncs_if_alone();
+        self.shards.store.log.submit(now.mono, ops);
         self.handle_log_events(now)?;
-        self.review_disks_if_changed(now.mono);
-        self.release_next_large_entry(now.mono);
-        if !self.store.chunks.is_idle() {
-            self.grant_chunks(now.mono);
+        Admission::of(self).review_disks_if_changed(now.mono);
+        Admission::of(self).release_next_large_entry(now.mono);
+        if !self.shards.store.chunks.is_idle() {
+            Admission::of(self).grant_chunks(now.mono);
         }
         Ok(())
     }
@@ -350,16 +323,16 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     fn send_messages(&mut self, now: Now, outputs: &mut Outputs<M::Effect, T>) {
         // The lease comes first, because it determines the nodes that a response waits for.
         self.definitions_lease.end_step(
-            &self.rows[DEFINITIONS],
-            self.options.node,
+            &self.shards.rows[DEFINITIONS],
+            self.shards.options.node,
             now.mono,
-            &mut self.store.mail,
+            &mut self.shards.store.mail,
         );
-        self.sync_rows(now, outputs);
+        Definitions::of(self).sync_rows(now, outputs);
         let round = self.heartbeats.take_round();
         let first = outputs.mail.len();
-        self.store.group_appends(now.mono);
-        self.store.mail.take(round, &mut outputs.mail);
+        self.shards.store.group_appends(now.mono);
+        self.shards.store.mail.take(round, &mut outputs.mail);
         self.peers.dispatch(round, &mut outputs.mail, first);
         if let Some(relays) = self.peers.take_relays() {
             outputs.relays = Some(relays);
@@ -370,37 +343,22 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     #[must_use]
     pub fn deadline(&self) -> Option<Instant> {
         let deadlines = [
-            self.dirty.deadline(),
-            self.store.log.deadline(),
-            self.ticker.deadline(),
-            self.ticker.is_running().then(|| self.heartbeats.deadline()),
+            self.shards.dirty.deadline(),
+            self.shards.store.log.deadline(),
+            self.shards.ticker.deadline(),
+            self.shards
+                .ticker
+                .is_running()
+                .then(|| self.heartbeats.deadline()),
             self.transfers.deadline(),
-            self.install_deadline(),
+            self.installs.install_deadline(&self.shards),
             self.row_sync.deadline(),
             self.row_fetches.deadline(),
             self.repairs.deadline(),
             self.large_entries.deadline(),
-            self.store.chunks.deadline(),
+            self.shards.store.chunks.deadline(),
         ];
         deadlines.into_iter().flatten().min()
-    }
-
-    /// Gives the driver all definitions, on which later changes build.
-    fn emit_initial_rows(&self, outputs: &mut Outputs<M::Effect, T>) {
-        let rows = self.rows[DEFINITIONS].machine();
-        let table = outputs.initial_rows.insert(rows.snapshot());
-        let changes = table.changes_except(M::STREAMED_KINDS);
-        outputs.changes.push((ShardId::DEFINITIONS, changes));
-        outputs.restored = Some(rows.version());
-    }
-
-    fn queue_replica(&self, shard: ShardId) -> Option<&Replica<M, T>> {
-        Some(&self.queues[queue_at(shard, &self.options)?])
-    }
-
-    /// The term in which this node leads a queue shard.
-    fn led_term(&self, shard: ShardId) -> Option<Term> {
-        self.queue_replica(shard)?.serving_term()
     }
 }
 

@@ -1,5 +1,7 @@
 //! Handles the events of the shared log, and does its background work: checkpoints and compaction.
 
+use super::rebuild::Rebuild;
+use super::shards::Shards;
 use super::{DEFINITIONS, Error, Lane, queue_at, rows_at};
 
 use crate::broken;
@@ -16,36 +18,102 @@ pub(super) const HEAD_PART: u8 = 1;
 impl<M: Machine, T: Copy> Lane<M, T> {
     /// Handles finished syncs, reads, copies and checkpoints.
     pub(super) fn handle_log_events(&mut self, now: Now) -> Result<(), Error> {
-        while let Some(event) = self.store.log.pop_event() {
+        while let Some(event) = self.shards.store.log.pop_event() {
             match event {
                 Event::Persisted(position) => {
                     self.large_entries.persisted(position);
-                    while let Some((shard, number)) = self.store.pop_persisted(position) {
-                        self.ready_persisted(shard, number);
+                    while let Some((shard, number)) = self.shards.store.pop_persisted(position) {
+                        self.shards.ready_persisted(shard, number);
                     }
                 }
                 Event::Resume { shard, key } => self.bodies_loaded(shard, key, now),
                 Event::Relocate(relocation) => self.relocate(relocation),
                 Event::CheckpointDurable { shard, index } => {
-                    self.dirty.insert(shard);
-                    self.installed_is_saved(shard, Some(index));
-                    self.removal_checkpoint_ended(shard, true)?;
+                    self.shards.dirty.insert(shard);
+                    Rebuild::of(self).installed_is_saved(shard, Some(index));
+                    Rebuild::of(self).removal_checkpoint_ended(shard, true)?;
                 }
                 Event::CheckpointFailed { shard } => {
                     self.checkpoint_failed(shard);
-                    self.installed_is_saved(shard, None);
-                    self.removal_checkpoint_ended(shard, false)?;
+                    Rebuild::of(self).installed_is_saved(shard, None);
+                    Rebuild::of(self).removal_checkpoint_ended(shard, false)?;
                 }
                 Event::CheckpointRead {
                     shard,
                     offset,
                     bytes,
-                } => self.checkpoint_read(shard, offset, bytes),
+                } => Rebuild::of(self).checkpoint_read(shard, offset, bytes),
             }
         }
         Ok(())
     }
 
+    fn bodies_loaded(&mut self, shard: ShardId, key: u64, now: Now) {
+        // Only queue shards read bodies from the disk.
+        let Some(at) = queue_at(shard, &self.shards.options) else {
+            return;
+        };
+        self.shards.dirty.insert(shard);
+        let mut resources = self
+            .shards
+            .store
+            .resources(shard, now, &mut self.shards.emitted[at]);
+        self.shards.queues[at].resume(key, &mut resources);
+        Rebuild::of(self).send_requested_bodies(shard);
+        Rebuild::of(self).retry_peer_reads(shard);
+    }
+
+    fn relocate(&mut self, relocation: Relocation) {
+        Rebuild::of(self).relocate_installing(&relocation);
+        let Relocation {
+            shard,
+            key,
+            id,
+            from,
+            to,
+        } = relocation;
+        let Some(at) = queue_at(shard, &self.shards.options) else {
+            return;
+        };
+        let mut bodies = self.shards.store.log.bodies(shard);
+        let machine = self.shards.queues[at].machine_mut();
+        machine.relocate(key, id, from, to, &mut bodies);
+    }
+
+    fn checkpoint_failed(&mut self, shard: ShardId) {
+        if let Some(at) = rows_at(shard) {
+            self.shards.rows[at].machine_mut().checkpoint_abort();
+        } else if let Some(at) = queue_at(shard, &self.shards.options) {
+            self.shards.queues[at].machine_mut().checkpoint_abort();
+        }
+        self.lifecycle.checkpoint_failed();
+    }
+
+    /// Does a bounded amount of work that no client waits for. Returns true if more can be done
+    /// immediately.
+    pub(super) fn run_background_work(
+        &mut self,
+        now: Now,
+        outputs: &mut Outputs<M::Effect, T>,
+    ) -> bool {
+        self.commits.release_resolved_tails(&mut self.shards);
+        if let Some(shard) = self.shards.store.log.checkpoint_shard() {
+            if self.shards.continue_checkpoint(shard) {
+                return true;
+            }
+        } else if let Some(shard) = self.shards.store.log.checkpoint_wanted() {
+            self.shards.checkpoint(shard);
+            return true;
+        }
+        if self.shards.store.log.wants_copying() {
+            self.shards.continue_compaction();
+            return true;
+        }
+        self.lifecycle.is_stopping() && self.continue_shutdown(now, outputs)
+    }
+}
+
+impl<M: Machine, T: Copy> Shards<M, T> {
     /// Applies `confirms_before_sync` once no shard has another member. A replica that forgot
     /// acknowledged entries would contradict the other replicas (rule 4), whereas a lone node only
     /// returns to an earlier state. Appending a membership change ends the deferral.
@@ -60,7 +128,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         self.store.log.defer_syncs(defers);
     }
 
-    fn ready_persisted(&mut self, shard: ShardId, number: u64) {
+    pub(super) fn ready_persisted(&mut self, shard: ShardId, number: u64) {
         self.dirty.insert(shard);
         if let Some(at) = rows_at(shard) {
             self.rows[at].on_persisted(number);
@@ -69,69 +137,8 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         }
     }
 
-    fn bodies_loaded(&mut self, shard: ShardId, key: u64, now: Now) {
-        // Only queue shards read bodies from the disk.
-        let Some(at) = queue_at(shard, &self.options) else {
-            return;
-        };
-        self.dirty.insert(shard);
-        let mut resources = self.store.resources(shard, now, &mut self.emitted[at]);
-        self.queues[at].resume(key, &mut resources);
-        self.send_requested_bodies(shard);
-        self.retry_peer_reads(shard);
-    }
-
-    fn relocate(&mut self, relocation: Relocation) {
-        self.relocate_installing(&relocation);
-        let Relocation {
-            shard,
-            key,
-            id,
-            from,
-            to,
-        } = relocation;
-        let Some(at) = queue_at(shard, &self.options) else {
-            return;
-        };
-        let mut bodies = self.store.log.bodies(shard);
-        let machine = self.queues[at].machine_mut();
-        machine.relocate(key, id, from, to, &mut bodies);
-    }
-
-    fn checkpoint_failed(&mut self, shard: ShardId) {
-        if let Some(at) = rows_at(shard) {
-            self.rows[at].machine_mut().checkpoint_abort();
-        } else if let Some(at) = queue_at(shard, &self.options) {
-            self.queues[at].machine_mut().checkpoint_abort();
-        }
-        self.lifecycle.checkpoint_failed();
-    }
-
-    /// Does a bounded amount of work that no client waits for. Returns true if more can be done
-    /// immediately.
-    pub(super) fn run_background_work(
-        &mut self,
-        now: Now,
-        outputs: &mut Outputs<M::Effect, T>,
-    ) -> bool {
-        self.release_resolved_tails();
-        if let Some(shard) = self.store.log.checkpoint_shard() {
-            if self.continue_checkpoint(shard) {
-                return true;
-            }
-        } else if let Some(shard) = self.store.log.checkpoint_wanted() {
-            self.checkpoint(shard);
-            return true;
-        }
-        if self.store.log.wants_copying() {
-            self.continue_compaction();
-            return true;
-        }
-        self.lifecycle.is_stopping() && self.continue_shutdown(now, outputs)
-    }
-
     /// Continues to copy the live bodies out of segments that are mostly dead.
-    fn continue_compaction(&mut self) {
+    pub(super) fn continue_compaction(&mut self) {
         let (queues, options) = (&self.queues, &self.options);
         self.store.log.copy_live_bodies(|shard, key, ids, out| {
             if let Some(at) = queue_at(shard, options) {
@@ -159,7 +166,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
 
     /// Continues the checkpoint in progress, as far as the disk keeps up. Returns true if more can
     /// be written immediately.
-    fn continue_checkpoint(&mut self, shard: ShardId) -> bool {
+    pub(super) fn continue_checkpoint(&mut self, shard: ShardId) -> bool {
         if !self.store.log.checkpoint_can_write() {
             return false;
         }

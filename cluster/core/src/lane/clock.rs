@@ -311,7 +311,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     /// Returns the time that a step should use, given the uncorrected time.
     #[inline]
     pub(super) fn read_clock(&mut self, now: Now) -> Now {
-        let definitions = &self.rows[DEFINITIONS];
+        let definitions = &self.shards.rows[DEFINITIONS];
         let is_alone = definitions.consensus().is_alone();
         if !self.clock.is_confirmed {
             let has_other_voters = !is_alone && definitions.consensus().members().voters.len() > 1;
@@ -333,15 +333,16 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             return;
         }
         self.definitions_lease.invalidate(now);
-        let rows = self.rows.iter_mut().map(Replica::consensus_mut);
-        self.queues
+        let rows = self.shards.rows.iter_mut().map(Replica::consensus_mut);
+        self.shards
+            .queues
             .iter_mut()
             .for_each(|it| it.invalidate_lease(now));
         self.remote_queues
             .replicas_mut()
             .for_each(|it| it.invalidate_lease(now));
         self.lease_renewals.invalidate();
-        let queues = self.queues.iter_mut().map(Replica::consensus_mut);
+        let queues = self.shards.queues.iter_mut().map(Replica::consensus_mut);
         rows.chain(queues).for_each(|it| it.expire_lease(now));
     }
 }

@@ -7,7 +7,8 @@
 
 use std::collections::BTreeMap;
 
-use super::{Lane, queue_at, rows_at};
+use super::shards::Shards;
+use super::{queue_at, rows_at};
 use crate::ids::{Index, Instant, ShardId};
 use crate::log::Log;
 use crate::machine::Machine;
@@ -54,32 +55,38 @@ impl CommitTracker {
     }
 }
 
-impl<M: Machine, T: Copy> Lane<M, T> {
+impl CommitTracker {
     /// Logs the commit indexes that have changed, if that is due.
-    pub(super) fn record_commits(&mut self, now: Instant) {
-        let may_write = self.lifecycle.is_running() && self.store.log.has_space_for(0);
-        if !may_write || !self.commits.take_due(now) {
+    pub(super) fn record_commits<M: Machine, T: Copy>(
+        &mut self,
+        shards: &mut Shards<M, T>,
+        now: Instant,
+    ) {
+        if !shards.store.log.has_space_for(0) || !self.take_due(now) {
             return;
         }
-        let rows = self
+        let rows = shards
             .rows
             .iter_mut()
             .map(|it| (it.shard(), it.commit_after(1)));
-        let queues = self
+        let queues = shards
             .queues
             .iter_mut()
             .map(|it| (it.shard(), it.commit_after(1)));
         for (shard, hard) in rows.chain(queues) {
             if let Some(hard) = hard {
-                self.store.append_hard_state(shard, hard);
+                shards.store.append_hard_state(shard, hard);
             }
         }
     }
 
     /// Allows checkpoints of the shards whose tail has been applied or replaced.
-    pub(super) fn release_resolved_tails(&mut self) {
-        self.commits.release(&mut self.store.log, |shard, end| {
-            let remains = with_replica!(self, shard, it => {
+    pub(super) fn release_resolved_tails<M: Machine, T: Copy>(
+        &mut self,
+        shards: &mut Shards<M, T>,
+    ) {
+        self.release(&mut shards.store.log, |shard, end| {
+            let remains = with_replica!(shards, shard, it => {
                 it.applied().0 < end.min(it.consensus().last().0)
             });
             remains == Some(true)

@@ -3,7 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::definitions::Definitions;
 use super::peers::RouteChange;
+use super::remote_queues::Hosts;
 use super::{DEFINITIONS, Lane};
 use crate::broken;
 use crate::ids::{Instant, NodeId, ShardId};
@@ -57,22 +59,22 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 self.transfers.disconnected(node);
             }
         }
-        let members = self.rows[DEFINITIONS].consensus().members();
+        let members = self.shards.rows[DEFINITIONS].consensus().members();
         let nodes = BTreeSet::from_iter(members.nodes());
-        self.peers.pads_probes = self.cluster_version() >= HANDOVERS_SINCE;
+        self.peers.pads_probes = self.shards.cluster_version() >= HANDOVERS_SINCE;
         self.peers.tick(&nodes);
         if self.peers.review_verdicts(&nodes) {
             let report = PeerMessage::Steadiness(self.peers.report().clone());
             for node in self.peers.connected() {
-                let mail = &mut self.store.mail;
+                let mail = &mut self.shards.store.mail;
                 mail.send_with_idle_heartbeat(*node, ShardId::LOCAL_DEFINITIONS, &report);
             }
         }
         self.peers.review_own_network(members);
         // Leaders and claims change, so the windows are scaled at every tick.
-        let most = self.store.limits.window_scale_max;
+        let most = self.shards.store.limits.window_scale_max;
         let scale = |node: NodeId| self.peers.window_scale(node).unwrap_or(1).min(most);
-        for replica in &mut self.queues {
+        for replica in &mut self.shards.queues {
             replica.scale_windows(&scale);
         }
         for replica in self.remote_queues.replicas_mut() {
@@ -85,7 +87,8 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         self.peers.announce_stop();
         let report = PeerMessage::Steadiness(self.peers.report().clone());
         for node in self.peers.connected() {
-            self.store
+            self.shards
+                .store
                 .mail
                 .send(*node, ShardId::LOCAL_DEFINITIONS, &report);
         }
@@ -96,7 +99,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             return;
         }
         if self.peers.review() {
-            self.ticker.require_next();
+            self.shards.ticker.require_next();
         }
         self.apply_route_changes(now);
     }
@@ -110,7 +113,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                     self.forget_messages_in_flight(node);
                     self.connected(node, now);
                     self.lease_renewals.repeat();
-                    self.ticker.require_next();
+                    self.shards.ticker.require_next();
                 }
                 RouteChange::Disconnected => {
                     self.forget_reports(node);
@@ -124,25 +127,31 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     fn forget_messages_in_flight(&mut self, node: NodeId) {
         self.transfers.disconnected(node);
         self.definitions_lease.disconnected(node);
-        self.queues.iter_mut().for_each(|it| it.disconnected(node));
-        self.rows.iter_mut().for_each(|it| it.disconnected(node));
+        self.shards
+            .queues
+            .iter_mut()
+            .for_each(|it| it.disconnected(node));
+        self.shards
+            .rows
+            .iter_mut()
+            .for_each(|it| it.disconnected(node));
     }
 
     /// Handles a new route. Earlier messages may have been lost, so they are repeated (rule 15).
     fn connected(&mut self, node: NodeId, now: Instant) {
-        self.store.log.retry_lost_bodies();
+        self.shards.store.log.retry_lost_bodies();
         self.repairs.node_connected(now);
-        self.ticker.wake();
+        self.shards.ticker.wake();
         self.disks.report_again();
-        let mail = &mut self.store.mail;
-        for replica in &mut self.queues {
+        let mail = &mut self.shards.store.mail;
+        for replica in &mut self.shards.queues {
             replica.connected(node, mail);
-            self.dirty.insert(replica.shard());
+            self.shards.dirty.insert(replica.shard());
         }
-        self.rows[DEFINITIONS].connected(node, mail);
-        self.dirty.insert(ShardId::DEFINITIONS);
-        self.host_connected(node);
-        self.start_row_feed(node, now);
+        self.shards.rows[DEFINITIONS].connected(node, mail);
+        self.shards.dirty.insert(ShardId::DEFINITIONS);
+        Hosts::of(self).host_connected(node);
+        Definitions::of(self).start_row_feed(node, now);
         self.peers.repeat_post_report(node);
     }
 

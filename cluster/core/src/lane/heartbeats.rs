@@ -4,8 +4,9 @@
 //! up only once. Messages that are not urgent leave with the next round. Idle shards take part only
 //! in every second round, which is called a *full* round.
 
+use super::DEFINITIONS;
 use super::dirty_shards::DirtyShards;
-use super::{DEFINITIONS, Lane};
+use super::shards::Shards;
 use crate::ids::{Instant, Now};
 use crate::machine::Machine;
 use crate::peer_message::HeartbeatRound;
@@ -80,28 +81,32 @@ impl Heartbeats {
     }
 }
 
-impl<M: Machine, T: Copy> Lane<M, T> {
+impl Heartbeats {
     /// Makes the leaders on this node send heartbeats, if a round is due.
-    pub(super) fn send_heartbeats(&mut self, now: Now) {
-        if !self.ticker.is_running() {
+    pub(super) fn send_heartbeats<M: Machine, T: Copy>(
+        &mut self,
+        shards: &mut Shards<M, T>,
+        now: Now,
+    ) {
+        if !shards.ticker.is_running() {
             return;
         }
-        let Some(round) = self.heartbeats.begin_round(now) else {
+        let Some(round) = self.begin_round(now) else {
             return;
         };
         // Shard 0 is never idle, because all nodes keep renewing their definitions leases.
-        let mut all_are_idle = !self.rows[DEFINITIONS].votes_on_definitions();
-        for replica in &mut self.rows {
-            send_if_leader(replica, false, now.mono, &mut self.dirty);
+        let mut all_are_idle = !shards.rows[DEFINITIONS].votes_on_definitions();
+        for replica in &mut shards.rows {
+            send_if_leader(replica, false, now.mono, &mut shards.dirty);
         }
-        for replica in &mut self.queues {
+        for replica in &mut shards.queues {
             let is_idle = replica.is_idle(LEADER_IDLE_MILLIS, now.mono);
             all_are_idle &= replica.is_idle(FOLLOWER_IDLE_MILLIS, now.mono);
             if round == HeartbeatRound::Full || !is_idle {
-                send_if_leader(replica, is_idle, now.mono, &mut self.dirty);
+                send_if_leader(replica, is_idle, now.mono, &mut shards.dirty);
             }
         }
-        self.heartbeats.schedule(now, all_are_idle);
+        self.schedule(now, all_are_idle);
     }
 }
 

@@ -5,9 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use super::{Error, Lane, queue_at, rows_at};
+use super::{Lane, queue_at, rows_at};
 use crate::broken;
-use crate::consensus::MemberChange;
 use crate::ids::{Instant, NodeId, Now, ReplicaId, ShardId, Term};
 use crate::inbox::Outputs;
 use crate::leadership::{self, Impediment, LeaderChange, Reason, Stage, Standing};
@@ -51,16 +50,9 @@ impl Leadership {
 }
 
 impl<M: Machine, T: Copy> Lane<M, T> {
-    /// Whether this node was elected leader of a queue shard, and has yet to apply earlier entries
-    /// or to reconcile its queues.
-    pub(super) fn is_taking_over(&self, shard: ShardId) -> bool {
-        self.queue_replica(shard)
-            .is_some_and(|it| it.consensus().leader_term().is_some() && !it.may_serve())
-    }
-
     /// The impediments of this node or a peer that concern all its shards.
     pub(super) fn impediments(&self, node: NodeId) -> impl Iterator<Item = Impediment> + use<M, T> {
-        let (peers, is_me) = (&self.peers, node == self.options.node);
+        let (peers, is_me) = (&self.peers, node == self.shards.options.node);
         let (is_slow, is_skewed) = match is_me {
             true => (self.disks.is_own_slow(), self.clock.skew().is_some()),
             false => (
@@ -93,8 +85,8 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     /// This node's impediment that affects its behaviour in Raft most.
     pub(super) fn own_impediment(&self, now: Instant) -> Option<Impediment> {
         // Only Raft acts on a hung disk, because it can compare the voters' disks (rule 6).
-        let is_hung = self.store.log.sync_age(now) > 1000 * HUNG_DISK_MILLIS;
-        let all = self.impediments(self.options.node);
+        let is_hung = self.shards.store.log.sync_age(now) > 1000 * HUNG_DISK_MILLIS;
+        let all = self.impediments(self.shards.options.node);
         let all = all.chain(is_hung.then_some(Impediment::HungDisk));
         all.max_by_key(|it| it.fitness())
     }
@@ -105,14 +97,14 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         now: Instant,
         outputs: &mut Outputs<M::Effect, T>,
     ) {
-        let node = self.options.node;
+        let node = self.shards.options.node;
         for (shard, leads) in &outputs.roles {
             let Some(term) = leads.filter(|_| *shard != ShardId::LOCAL_DEFINITIONS) else {
                 continue;
             };
             if !shard.is_unlogged() {
-                let is_alone = with_replica!(self, *shard, it => it.consensus().is_alone());
-                let otherwise = match self.cluster_version() {
+                let is_alone = with_replica!(self.shards, *shard, it => it.consensus().is_alone());
+                let otherwise = match self.shards.cluster_version() {
                     _ if is_alone == Some(true) => Reason::Start,
                     HANDOVERS_SINCE.. => Reason::Election,
                     _ => Reason::Unknown,
@@ -128,14 +120,15 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             // Ticks are needed, because a new leader waits for the claims of removed nodes until a
             // tick declares them down.
             if self
+                .shards
                 .queue_replica(*shard)
                 .is_some_and(Replica::watches_nodes)
             {
-                self.ticker.ensure_scheduled(now);
+                self.shards.ticker.ensure_scheduled(now);
             }
             for to in self.peers.connected() {
                 let announcement = PeerMessage::Leader { node, term };
-                self.store.mail.send(*to, *shard, &announcement);
+                self.shards.store.mail.send(*to, *shard, &announcement);
             }
         }
     }
@@ -167,9 +160,9 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             });
         }
         self.announce_handover(shard, to.node(), reason, outputs);
-        self.resign(shard, now);
-        let _ = with_replica!(self, shard, it => it.consensus_mut().transfer(to));
-        self.dirty.insert(shard);
+        self.shards.resign(shard, now);
+        let _ = with_replica!(self.shards, shard, it => it.consensus_mut().transfer(to));
+        self.shards.dirty.insert(shard);
     }
 
     /// Gives up a leadership that this node cannot keep, even if the best other voter is barred.
@@ -192,9 +185,9 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         if let Some(to) = successor {
             self.announce_handover(shard, to.node(), reason, outputs);
         }
-        with_replica!(self, shard, it => it.consensus_mut().resign(successor));
-        self.ticker.require_next();
-        self.dirty.insert(shard);
+        with_replica!(self.shards, shard, it => it.consensus_mut().resign(successor));
+        self.shards.ticker.require_next();
+        self.shards.dirty.insert(shard);
     }
 
     fn announce_handover(
@@ -210,44 +203,12 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             reason,
             stage,
         });
-        let term = with_replica!(self, shard, it => it.consensus().leader_term()).flatten();
-        if let Some(term) = term.filter(|_| self.cluster_version() >= HANDOVERS_SINCE) {
-            self.store
+        let term = with_replica!(self.shards, shard, it => it.consensus().leader_term()).flatten();
+        if let Some(term) = term.filter(|_| self.shards.cluster_version() >= HANDOVERS_SINCE) {
+            self.shards
+                .store
                 .mail
                 .send(to, shard, &PeerMessage::Handover { term, reason });
         }
-    }
-
-    /// Makes the leader of a queue shard log the leader-only state that its successor needs.
-    pub(super) fn resign(&mut self, shard: ShardId, now: Now) {
-        if let Some(at) = queue_at(shard, &self.options) {
-            let mut resources = self.store.resources(shard, now, &mut self.emitted[at]);
-            self.queues[at].resign(&mut resources);
-        }
-    }
-
-    pub(super) fn change_members(&mut self, shard: ShardId, changes: &[MemberChange]) {
-        // Raft refuses on a follower, or during another change. Placement then plans again.
-        let _ = with_replica!(self, shard, it => it.consensus_mut().propose_members(changes));
-        self.dirty.insert(shard);
-        self.ticker.wake();
-    }
-
-    /// Creates an empty replica, unless this node has one. If the shard's previous replica is still
-    /// being removed, the new one is created afterwards.
-    pub(super) fn add_replica(&mut self, shard: ShardId, replica: ReplicaId) -> Result<(), Error> {
-        if self.removals.defer_addition(shard, replica) {
-            return Ok(());
-        }
-        let settings = self.options.raft_settings(shard);
-        let here = replica.node() == self.options.node;
-        let added = with_replica!(self, shard, it => {
-            if here && !it.is_here() { it.create(replica, settings) } else { Ok(()) }
-        });
-        self.dirty.insert(shard);
-        self.ticker.wake();
-        added
-            .unwrap_or(Ok(()))
-            .map_err(|cause| Error::Consensus { shard, cause })
     }
 }

@@ -82,14 +82,14 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         if !self.lease_renewals.tick(now) {
             return;
         }
-        for replica in &mut self.queues {
+        for replica in &mut self.shards.queues {
             outputs.deliveries_requeued |= replica.take_lease_expiry();
         }
         for replica in self.remote_queues.replicas_mut() {
             outputs.deliveries_requeued |= replica.take_lease_expiry();
         }
         let known = self.row_sync.announced_version();
-        let all = self.queues.iter();
+        let all = self.shards.queues.iter();
         let used: Vec<&Replica<M, T>> = all.filter(|it| it.has_holders()).collect();
         // A peer that seems distant is measured continuously, because it may only have been busy.
         for node in self.peers.connected() {
@@ -101,7 +101,8 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             {
                 let stamp = now.0 | RENEWAL;
                 let renewal = PeerMessage::LeaseRequest { stamp, known };
-                self.store
+                self.shards
+                    .store
                     .mail
                     .send(*node, ShardId::LOCAL_DEFINITIONS, &renewal);
             }
@@ -112,8 +113,8 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     pub(super) fn receive_renewal_response(&mut self, from: NodeId, sent: Instant, now: Instant) {
         self.clock.note_round_trip(from, sent);
         self.peers.note_round_trip(from, now.micros_since(sent));
-        let mail = &mut self.store.mail;
-        for replica in &mut self.queues {
+        let mail = &mut self.shards.store.mail;
+        for replica in &mut self.shards.queues {
             replica.renew_lease(from, sent, now, mail);
         }
         for replica in self.remote_queues.replicas_mut() {

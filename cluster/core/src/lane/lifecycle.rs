@@ -76,9 +76,15 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             self.announce_stop();
             self.lifecycle.phase = Phase::Stopping;
             self.lifecycle.skips_checkpoints = false;
-            self.rows.iter_mut().for_each(Replica::flush_proposals);
-            self.queues.iter_mut().for_each(Replica::flush_proposals);
-            self.dirty.extend(self.logged_shards());
+            self.shards
+                .rows
+                .iter_mut()
+                .for_each(Replica::flush_proposals);
+            self.shards
+                .queues
+                .iter_mut()
+                .for_each(Replica::flush_proposals);
+            self.shards.dirty.extend(self.shards.logged_shards());
         }
     }
 
@@ -91,8 +97,10 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             return false;
         }
         let consensus = match rows_at(shard) {
-            Some(at) => Some(self.rows[at].consensus()),
-            None => queue_at(shard, &self.options).map(|at| self.queues[at].consensus()),
+            Some(at) => Some(self.shards.rows[at].consensus()),
+            None => {
+                queue_at(shard, &self.shards.options).map(|at| self.shards.queues[at].consensus())
+            }
         };
         consensus.is_some_and(|it| it.leader_term().is_some()) && !self.peers.is_stopping(from)
     }
@@ -104,8 +112,12 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         outputs: &mut Outputs<M::Effect, T>,
     ) -> bool {
         let peers = &self.peers;
-        let is_busy = self.rows.iter().any(|it| delays_shutdown(it, peers))
-            || self.queues.iter().any(|it| delays_shutdown(it, peers));
+        let is_busy = self.shards.rows.iter().any(|it| delays_shutdown(it, peers))
+            || self
+                .shards
+                .queues
+                .iter()
+                .any(|it| delays_shutdown(it, peers));
         if is_busy || self.awaits_nodes() {
             return false;
         }
@@ -113,25 +125,26 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         // node that still leads a shard needs Raft messages.
         let leads =
             |consensus: &Consensus| consensus.leader_term().is_some() && !consensus.is_alone();
-        let leads_any = self.rows.iter().any(|it| leads(it.consensus()))
-            || self.queues.iter().any(|it| leads(it.consensus()));
+        let leads_any = self.shards.rows.iter().any(|it| leads(it.consensus()))
+            || self.shards.queues.iter().any(|it| leads(it.consensus()));
         self.lifecycle.ignores_replication = !leads_any;
-        if self.has_pending_writes() {
+        if self.shards.has_pending_writes() {
             return false;
         }
         if !std::mem::replace(&mut self.lifecycle.has_resigned, true) {
-            self.logged_shards()
-                .for_each(|shard| self.resign(shard, now));
-            self.dirty.extend(self.logged_shards());
+            self.shards
+                .logged_shards()
+                .for_each(|shard| self.shards.resign(shard, now));
+            self.shards.dirty.extend(self.shards.logged_shards());
             return true;
         }
-        let bytes_min = self.options.last_checkpoint_bytes_min;
+        let bytes_min = self.shards.options.last_checkpoint_bytes_min;
         let is_unsaved =
-            |shard: &ShardId| self.store.log.bytes_since_checkpoint(*shard) >= bytes_min;
+            |shard: &ShardId| self.shards.store.log.bytes_since_checkpoint(*shard) >= bytes_min;
         if !self.lifecycle.skips_checkpoints
-            && let Some(shard) = self.logged_shards().find(is_unsaved)
+            && let Some(shard) = self.shards.logged_shards().find(is_unsaved)
         {
-            self.checkpoint(shard);
+            self.shards.checkpoint(shard);
             return true;
         }
         self.lifecycle.phase = Phase::Stopped;
@@ -143,8 +156,16 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     #[must_use]
     pub fn unfinished(&self) -> String {
         let peers = &self.peers;
-        let rows = self.rows.iter().filter(|it| delays_shutdown(it, peers));
-        let queues = self.queues.iter().filter(|it| delays_shutdown(it, peers));
+        let rows = self
+            .shards
+            .rows
+            .iter()
+            .filter(|it| delays_shutdown(it, peers));
+        let queues = self
+            .shards
+            .queues
+            .iter()
+            .filter(|it| delays_shutdown(it, peers));
         let leaders = rows.map(|it| (it.shard(), it.leader()));
         let leaders = leaders.chain(queues.map(|it| (it.shard(), it.leader())));
         let mut reasons: Vec<String> = leaders
@@ -156,7 +177,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         if self.awaits_nodes() {
             reasons.push("other nodes have not responded".to_owned());
         }
-        if self.has_pending_writes() {
+        if self.shards.has_pending_writes() {
             reasons.push("disk writes are pending".to_owned());
         }
         reasons.join("; ")
@@ -165,14 +186,6 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     /// Whether other nodes have yet to acknowledge rows, or batches for their unlogged queues.
     fn awaits_nodes(&self) -> bool {
         self.row_sync.holds_responses() || self.remote_queues.is_busy()
-    }
-
-    fn has_pending_writes(&self) -> bool {
-        !self.store.is_synced() || !self.store.log.checkpoint_is_idle()
-    }
-
-    fn logged_shards(&self) -> impl Iterator<Item = ShardId> + use<M, T> {
-        (0..=self.options.shards).map(ShardId)
     }
 }
 

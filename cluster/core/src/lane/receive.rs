@@ -2,9 +2,14 @@
 
 use bytes::Bytes;
 
+use super::admission::Admission;
+use super::admission::space::Space;
 use super::peers::{Arrival, Delivery};
-use super::repair::is_repair;
+use super::rebuild::Rebuild;
+use super::rebuild::repair::is_repair;
+use super::remote_queues::Hosts;
 use super::run::transaction_result;
+use super::shards::Shards;
 use super::{Lane, queue_at, rows_at};
 use crate::ids::{Incarnation, Instant, NodeId, Now, ShardId, Term};
 use crate::inbox::Outputs;
@@ -60,15 +65,15 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         for (shard, mut message) in messages {
             // This comes first, because the checks of disk space need the entries' real sizes.
             if let PeerMessage::Raft(append) = &mut message
-                && let Some(at) = queue_at(shard, &self.options)
+                && let Some(at) = queue_at(shard, &self.shards.options)
             {
-                self.queues[at].restore_append(append);
+                self.shards.queues[at].restore_append(append);
             }
             if shard == ShardId::LOCAL_DEFINITIONS {
                 self.receive_node_message((from, at), message, now, outputs);
-            } else if let Some(host) = self.remote_host(shard) {
+            } else if let Some(host) = self.shards.remote_host(shard) {
                 if host == from {
-                    self.receive_from_host(host, message, now, outputs);
+                    Hosts::of(self).receive_from_host(host, message, now, outputs);
                 }
             } else if !shard.is_unlogged() || is_for_host(&message) {
                 self.receive_shard_message(from, shard, message, now, outputs);
@@ -85,28 +90,27 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         now: Now,
         outputs: &mut Outputs<M::Effect, T>,
     ) {
-        let exceeds_disk =
-            matches!(&message, PeerMessage::Raft(it) if self.drops_entries(shard, it));
+        let exceeds_disk = matches!(&message, PeerMessage::Raft(it) if Admission::of(self).drops_entries(shard, it));
         if (!self.lifecycle.replicates() && is_replication(&message)) || exceeds_disk {
             return;
         }
         let message = match message {
             PeerMessage::Raft(message) if shard == ShardId::DEFINITIONS => {
-                self.replace_superseded_definitions(message.to);
+                Rebuild::of(self).replace_superseded_definitions(message.to);
                 PeerMessage::Raft(message)
             }
             PeerMessage::Transfer(transfer) => {
-                self.dirty.insert(shard);
+                self.shards.dirty.insert(shard);
                 if is_repair(&transfer) {
-                    self.receive_repair_message(from, shard, transfer);
+                    Rebuild::of(self).receive_repair_message(from, shard, transfer);
                 } else if transfer.is_of_sender() {
-                    self.receive_from_sender(from, shard, transfer, now.mono, outputs);
+                    Rebuild::of(self).receive_from_sender(from, shard, transfer, now.mono, outputs);
                 } else {
-                    self.receive_transfer_request(from, shard, transfer, now.mono);
+                    Rebuild::of(self).receive_transfer_request(from, shard, transfer, now.mono);
                 }
                 return;
             }
-            PeerMessage::Handover { term, reason } if shard.0 <= self.options.shards => {
+            PeerMessage::Handover { term, reason } if shard.0 <= self.shards.options.shards => {
                 return self.leadership.note_handover(shard, term, reason);
             }
             PeerMessage::Disk(report) => {
@@ -134,17 +138,16 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         // A transaction on rows never waits, because it carries its own preconditions.
         if let PeerMessage::Propose { known, entry } = &message
             && !shard.is_rows()
-            && (*known > self.store.definitions_version
+            && (*known > self.shards.store.definitions_version
                 || self.stalled.has(shard)
-                || self.is_taking_over(shard)
-                || self.lacks_space_for(shard, entry))
+                || self.shards.is_taking_over(shard)
+                || Space::new(&self.shards, &self.peers).lacks_space_for(shard, entry))
         {
             let batch = (*known, entry.clone());
             self.stalled.push((from, shard), batch, now.mono);
             return;
         }
-        let has_capacity =
-            matches!(&message, PeerMessage::Propose { entry, .. } if self.admit(shard, entry));
+        let has_capacity = matches!(&message, PeerMessage::Propose { entry, .. } if Admission::of(self).admit(shard, entry));
         self.pass_to_replica(from, shard, message, has_capacity, now, outputs);
     }
 
@@ -162,36 +165,44 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             return;
         }
         if !has_capacity && let PeerMessage::Propose { entry, .. } = &message {
-            self.report_gap((from, shard), entry, outputs);
+            self.shards.report_gap((from, shard), entry, outputs);
         }
         if let Some(at) = rows_at(shard) {
             let mut outcomes = Vec::new();
-            let mail = &mut self.store.mail;
-            self.rows[at].receive(from, message, now, has_capacity, mail, &mut outcomes);
+            let mail = &mut self.shards.store.mail;
+            self.shards.rows[at].receive(from, message, now, has_capacity, mail, &mut outcomes);
             for (wait, outcome) in outcomes {
-                let committed = transaction_result(self.rows[at].machine_mut(), outcome);
+                let committed = transaction_result(self.shards.rows[at].machine_mut(), outcome);
                 let response = wait.ticket().map(|ticket| (ticket, committed));
                 outputs.committed.extend(response);
             }
-        } else if let Some(at) = queue_at(shard, &self.options) {
+        } else if let Some(at) = queue_at(shard, &self.shards.options) {
             if let PeerMessage::Client {
                 term,
                 incarnation,
                 message,
             } = message
             {
-                self.receive_client_message(at, from, (term, incarnation, message), now, outputs);
+                self.shards.receive_client_message(
+                    at,
+                    from,
+                    (term, incarnation, message),
+                    now,
+                    outputs,
+                );
             } else {
-                let (outcomes, mail) = (&mut outputs.outcomes, &mut self.store.mail);
-                self.queues[at].receive(from, message, now, has_capacity, mail, outcomes);
+                let (outcomes, mail) = (&mut outputs.outcomes, &mut self.shards.store.mail);
+                self.shards.queues[at].receive(from, message, now, has_capacity, mail, outcomes);
             }
         } else {
             return;
         }
-        self.dirty.insert(shard);
+        self.shards.dirty.insert(shard);
     }
+}
 
-    fn receive_client_message(
+impl<M: Machine, T: Copy> Shards<M, T> {
+    pub(super) fn receive_client_message(
         &mut self,
         at: usize,
         from: NodeId,

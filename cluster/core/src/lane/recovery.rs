@@ -7,31 +7,32 @@
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 
+use super::admission::disks::Disks;
+use super::admission::held_publishes::HeldPublishes;
+use super::admission::large_entries::LargeEntryQueue;
+use super::admission::stalled_batches::StalledBatches;
 use super::background::HEAD_PART;
 use super::clock::WallClock;
 use super::commits::CommitTracker;
-use super::definitions_lease::DefinitionsLease;
+use super::definitions::fetch_local_rows::RowFetches;
+use super::definitions::lease::DefinitionsLease;
+use super::definitions::reconcile::Reconciler;
+use super::definitions::row_catch_up::RowCatchUp;
+use super::definitions::row_sync::RowSync;
 use super::dirty_shards::DirtyShards;
-use super::disks::Disks;
-use super::fetch_local_rows::RowFetches;
 use super::heartbeats::Heartbeats;
-use super::held_publishes::HeldPublishes;
-use super::install::Installs;
-use super::large_entries::LargeEntryQueue;
 use super::leadership::Leadership;
 use super::leases::LeaseRenewals;
 use super::lifecycle::Lifecycle;
 use super::peers::Peers;
-use super::reconcile::Reconciler;
+use super::rebuild::install::Installs;
+use super::rebuild::remove_replica::ReplicaRemovals;
+use super::rebuild::repair::Repairs;
+use super::rebuild::transfer::Transfers;
 use super::remote_queues::RemoteQueues;
-use super::remove_replica::ReplicaRemovals;
-use super::repair::Repairs;
-use super::row_catch_up::RowCatchUp;
-use super::row_sync::RowSync;
-use super::stalled_batches::StalledBatches;
+use super::shards::Shards;
 use super::store::SharedResources;
 use super::ticks::Ticker;
-use super::transfer::Transfers;
 use super::{Error, Lane, Options, rows_at};
 use crate::batch::Batch;
 use crate::broken;
@@ -140,15 +141,9 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         dirty.extend(queues.iter().map(Replica::shard));
         dirty.extend(rows.iter().map(Replica::shard));
         Ok(Self {
-            emitted: queues.iter().map(|_| Vec::new()).collect(),
-            queues,
-            rows,
             remote_queues: RemoteQueues::default(),
-            store: SharedResources::new(log, options.limits),
             commits,
             lifecycle: Lifecycle::default(),
-            dirty,
-            ticker: Ticker::default(),
             heartbeats: Heartbeats::default(),
             peers: Peers::new(options.node, options.incarnation),
             clock: WallClock::default(),
@@ -169,8 +164,15 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             installs: Installs::default(),
             repairs: Repairs::default(),
             removals: ReplicaRemovals::default(),
-
-            options,
+            shards: Shards {
+                emitted: queues.iter().map(|_| Vec::new()).collect(),
+                queues,
+                rows,
+                store: SharedResources::new(log, options.limits),
+                dirty,
+                ticker: Ticker::default(),
+                options,
+            },
         })
     }
 }

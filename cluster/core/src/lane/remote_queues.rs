@@ -16,12 +16,15 @@
 
 use std::collections::BTreeMap;
 
+use super::lifecycle::Lifecycle;
+use super::peers::Peers;
 use super::remote_batches::RemoteBatches;
+use super::shards::Shards;
 use super::{DEFINITIONS, Lane, run};
-use crate::batch::{Batch, HEADER_BYTES, Outcome};
+use crate::batch::{Batch, Outcome};
 use crate::consensus::Consensus;
 use crate::ids::{Incarnation, Instant, NodeId, Now, ShardId};
-use crate::inbox::{Gap, Outputs, Progress};
+use crate::inbox::{Outputs, Progress};
 use crate::machine::{Machine, Malformed, ShardClient};
 use crate::members::GAP_NOTICES_SINCE;
 use crate::origin::{self, Origin};
@@ -94,18 +97,33 @@ impl<M: Machine, T: Copy> RemoteQueues<M, T> {
     }
 }
 
-impl<M: Machine, T: Copy> Lane<M, T> {
-    /// The owner of the shard, if the shard holds another node's unlogged queues.
-    pub(super) fn remote_host(&self, shard: ShardId) -> Option<NodeId> {
-        shard.host().filter(|node| *node != self.options.node)
-    }
+/// The parts of a lane that reach other nodes' unlogged queues.
+pub(super) struct Hosts<'a, M: Machine, T> {
+    shards: &'a mut Shards<M, T>,
+    peers: &'a Peers,
+    lifecycle: &'a Lifecycle,
+    remote_queues: &'a mut RemoteQueues<M, T>,
+}
 
+impl<'a, M: Machine, T> Hosts<'a, M, T> {
+    #[inline]
+    pub(super) fn of(lane: &'a mut Lane<M, T>) -> Self {
+        Self {
+            shards: &mut lane.shards,
+            peers: &lane.peers,
+            lifecycle: &lane.lifecycle,
+            remote_queues: &mut lane.remote_queues,
+        }
+    }
+}
+
+impl<M: Machine, T: Copy> Hosts<'_, M, T> {
     /// Returns the client for a host's queues, and creates it if necessary.
     fn remote_queues_of(&mut self, node: NodeId) -> &mut Replica<M, u64> {
-        let (options, remote_queues) = (&self.options, &mut self.remote_queues);
-        let machine = self.queues[0].machine();
+        let (options, remote_queues) = (&self.shards.options, &mut self.remote_queues);
+        let machine = self.shards.queues[0].machine();
         // Ticks are needed to notice that the host is down.
-        self.ticker.wake();
+        self.shards.ticker.wake();
         remote_queues.by_host.entry(node).or_insert_with(|| {
             remote_queues.created += 1;
             // The host must not mistake this client for an earlier one of the same process.
@@ -142,7 +160,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             && self.send_gap_notices(node, now, outputs)
             && self.remote_queues_of(node).push(batch, id, now)
         {
-            self.dirty.insert(ShardId::queues_of(node));
+            self.shards.dirty.insert(ShardId::queues_of(node));
             if self.remote_queues.batches.is_late(node, now.mono) && self.may_blame_hosts() {
                 self.remote_queues
                     .batches
@@ -161,7 +179,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         outputs: &mut Outputs<M::Effect, T>,
     ) -> bool {
         while let Some(keys) = self.remote_queues.batches.take_missed(host) {
-            let is_known = self.cluster_version() >= GAP_NOTICES_SINCE;
+            let is_known = self.shards.cluster_version() >= GAP_NOTICES_SINCE;
             let Some(mut notice) = M::gap_notice(&keys).filter(|_| is_known) else {
                 continue;
             };
@@ -174,25 +192,6 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             }
         }
         true
-    }
-
-    /// Reports another node's batch for unlogged queues, which this node is about to refuse.
-    #[cold]
-    pub(super) fn report_gap(
-        &self,
-        (router, shard): (NodeId, ShardId),
-        entry: &[u8],
-        outputs: &mut Outputs<M::Effect, T>,
-    ) {
-        let own = &self.queues[0];
-        if shard == own.shard() && own.is_next_batch(router, entry) {
-            let payload = entry.get(HEADER_BYTES..).unwrap_or_default();
-            outputs.gaps.push(Gap {
-                router,
-                copies: M::copies(payload),
-                is_refused: !M::is_gap_notice(payload),
-            });
-        }
     }
 
     /// Ends a batch that cannot be sent.
@@ -215,7 +214,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
 
     /// A node with a bad network would otherwise disconnect the subscribers of healthy nodes.
     fn may_blame_hosts(&self) -> bool {
-        let members = self.rows[DEFINITIONS].consensus().members();
+        let members = self.shards.rows[DEFINITIONS].consensus().members();
         self.peers.trusts_own_network(members)
     }
 
@@ -228,7 +227,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     }
 
     fn cause_of_silence(&self, host: NodeId) -> Progress {
-        let members = self.rows[DEFINITIONS].consensus().members();
+        let members = self.shards.rows[DEFINITIONS].consensus().members();
         match self.peers.may_blame(host, members) {
             true => Progress::HostFailed,
             false => Progress::SenderFailed,
@@ -251,13 +250,13 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             return;
         }
         let shard = ShardId::queues_of(node);
-        self.dirty.insert(shard);
+        self.shards.dirty.insert(shard);
         self.remote_queues_of(node);
         let RemoteQueues {
             by_host, emitted, ..
         } = &mut self.remote_queues;
         if let Some(replica) = by_host.get_mut(&node) {
-            let mut resources = self.store.resources(shard, now, emitted);
+            let mut resources = self.shards.store.resources(shard, now, emitted);
             replica.submit_input(input, &mut resources);
         }
     }
@@ -276,7 +275,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             return Ok(false);
         };
         outputs.deliveries_requeued |= replica.take_lease_expiry();
-        let mut resources = self.store.resources(replica.shard(), now, emitted);
+        let mut resources = self.shards.store.resources(replica.shard(), now, emitted);
         let known = resources.definitions_version;
         replica.send_inputs(known, &mut resources);
         // Only the host stores batches, so an outcome here means that the origin is full.
@@ -286,8 +285,12 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             roles: &mut outputs.roles,
             respond: &mut |_: &mut M, id, _| dropped.push(id),
         };
-        let more = run::run_replica(replica, &mut self.store, now, &mut out)?;
-        let more = replica.transmit(&self.store.limits, &mut self.store.mail, now.mono) || more;
+        let more = run::run_replica(replica, &mut self.shards.store, now, &mut out)?;
+        let more = replica.transmit(
+            &self.shards.store.limits,
+            &mut self.shards.store.mail,
+            now.mono,
+        ) || more;
         for id in dropped {
             self.drop_batch((node, id), now.mono, outputs);
         }
@@ -321,14 +324,14 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let Some(replica) = by_host.get_mut(&node) else {
             return;
         };
-        self.dirty.insert(shard);
+        self.shards.dirty.insert(shard);
         match peer_message {
             PeerMessage::Client {
                 term,
                 incarnation,
                 message,
             } => {
-                let mut resources = self.store.resources(shard, now, emitted);
+                let mut resources = self.shards.store.resources(shard, now, emitted);
                 let (known, effects) = (resources.definitions_version, &mut outputs.effects);
                 let message = (term, incarnation, message);
                 let taken =
@@ -343,7 +346,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             | PeerMessage::Closed { .. }
             | PeerMessage::Leader { .. } => {
                 let mut outcomes = Vec::new();
-                let mail = &mut self.store.mail;
+                let mail = &mut self.shards.store.mail;
                 replica.receive(node, peer_message, now, true, mail, &mut outcomes);
                 self.remote_queues
                     .handle_outcomes(node, outcomes, now.mono, outputs);
@@ -383,7 +386,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 .finish((node, id), failure, now, outputs);
         }
         let shard = ShardId::queues_of(node);
-        self.dirty.remove(shard);
+        self.shards.dirty.remove(shard);
     }
 
     /// Runs the retransmission timers, and resets the hosts that are lost. Returns whether any host
@@ -402,7 +405,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                     .report_late(*host, now.mono, outputs);
             }
             if replica.expire_channels(now.mono) {
-                self.dirty.insert(replica.shard());
+                self.shards.dirty.insert(replica.shard());
             }
         }
         !self.remote_queues.by_host.is_empty()
@@ -410,9 +413,9 @@ impl<M: Machine, T: Copy> Lane<M, T> {
 
     pub(super) fn host_connected(&mut self, node: NodeId) {
         if let Some(replica) = self.remote_queues.by_host.get_mut(&node) {
-            let mail = &mut self.store.mail;
+            let mail = &mut self.shards.store.mail;
             replica.connected(node, mail);
-            self.dirty.insert(replica.shard());
+            self.shards.dirty.insert(replica.shard());
         }
     }
 }

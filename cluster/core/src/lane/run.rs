@@ -1,8 +1,13 @@
 //! Runs the dirty shards within a step. Each proposes, appends, applies and flushes until it has no
 //! work left or its budget is spent.
 
+use super::admission::Admission;
 use super::admission::has_messages;
-use super::row_sync::{LOCAL_ROUTES, Response};
+use super::admission::space::Space;
+use super::definitions::Definitions;
+use super::definitions::row_sync::{LOCAL_ROUTES, Response};
+use super::rebuild::Rebuild;
+use super::remote_queues::Hosts;
 use super::store::SharedResources;
 use super::{Error, LOCAL_ROWS, Lane, queue_at, rows_at};
 use crate::batch::Outcome;
@@ -62,28 +67,28 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         now: Now,
         outputs: &mut Outputs<M::Effect, T>,
     ) -> Result<(), Error> {
-        self.store.claim_budget = self.store.limits.step_queues;
-        let shards = self.dirty.begin_pass();
+        self.shards.store.claim_budget = self.shards.store.limits.step_queues;
+        let shards = self.shards.dirty.begin_pass();
         for &shard in &shards {
-            if let Some(cause) = with_replica!(self, shard, it => it.conflict).flatten() {
+            if let Some(cause) = with_replica!(self.shards, shard, it => it.conflict).flatten() {
                 return Err(Error::Conflict { shard, cause });
             }
             let more = self.run_shard(shard, now, outputs);
             if more.map_err(|cause| Error::Malformed { shard, cause })? {
-                self.dirty.insert(shard);
+                self.shards.dirty.insert(shard);
             }
-            self.begin_transfer(shard, now.mono);
-            let timers = with_replica!(self, shard, it => timers(it));
+            Rebuild::of(self).begin_transfer(shard, now.mono);
+            let timers = with_replica!(self.shards, shard, it => timers(it));
             let (deadline, needs_ticks) = timers.unwrap_or((None, false));
             let remote = shard
                 .host()
                 .and_then(|host| self.remote_queues.deadline(host));
             if needs_ticks {
-                self.ticker.wake_at(now.mono);
+                self.shards.ticker.wake_at(now.mono);
             }
-            self.dirty.set_deadline(shard, deadline.or(remote));
+            self.shards.dirty.set_deadline(shard, deadline.or(remote));
         }
-        self.dirty.end_pass(shards);
+        self.shards.dirty.end_pass(shards);
         Ok(())
     }
 
@@ -97,19 +102,19 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         if let Some(at) = rows_at(shard) {
             return self.run_rows(at, now, outputs);
         }
-        if let Some(node) = self.remote_host(shard) {
-            return self.run_remote_queues(node, now, outputs);
+        if let Some(node) = self.shards.remote_host(shard) {
+            return Hosts::of(self).run_remote_queues(node, now, outputs);
         }
-        let Some(at) = queue_at(shard, &self.options) else {
+        let Some(at) = queue_at(shard, &self.shards.options) else {
             return Ok(false);
         };
-        if self.queues[at].has_paced() {
-            self.block_paced(at, now.mono);
+        if self.shards.queues[at].has_paced() {
+            Admission::of(self).block_paced(at, now.mono);
         }
-        self.queues[at].budget = self.budget(at);
+        self.shards.queues[at].budget = Space::new(&self.shards, &self.peers).budget(at);
         let more = self.run_queues(at, now, outputs);
-        if let Some(budget) = self.queues[at].budget.take() {
-            self.charge_voters(at, budget.spent);
+        if let Some(budget) = self.shards.queues[at].budget.take() {
+            Admission::of(self).charge_voters(at, budget.spent);
         }
         more
     }
@@ -123,7 +128,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     ) -> Result<bool, Malformed> {
         let (mut changes, mut results, mut routes) = (Vec::new(), Vec::new(), Vec::new());
         let immediate = &mut outputs.committed;
-        let version_before = self.rows[at].machine().version();
+        let version_before = self.shards.rows[at].machine().version();
         let mut out = ShardOutputs {
             effects: &mut changes,
             roles: &mut outputs.roles,
@@ -148,16 +153,16 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 });
             },
         };
-        let replica = &mut self.rows[at];
-        let more = run_replica(replica, &mut self.store, now, &mut out)?;
+        let replica = &mut self.shards.rows[at];
+        let more = run_replica(replica, &mut self.shards.store, now, &mut out)?;
         if !changes.is_empty() {
             if at == LOCAL_ROWS {
                 self.row_sync.queue_changes(&changes, replica.machine());
             }
             outputs.changes.push((replica.shard(), changes));
         }
-        self.respond_when_everywhere(at, results, now, outputs);
-        self.respond_when_everywhere(LOCAL_ROUTES, routes, now, outputs);
+        Definitions::of(self).respond_when_everywhere(at, results, now, outputs);
+        Definitions::of(self).respond_when_everywhere(LOCAL_ROUTES, routes, now, outputs);
         Ok(more)
     }
 
@@ -169,8 +174,8 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         now: Now,
         outputs: &mut Outputs<M::Effect, T>,
     ) -> Result<bool, Malformed> {
-        let store = &mut self.store;
-        let (replica, emitted) = (&mut self.queues[at], &mut self.emitted[at]);
+        let store = &mut self.shards.store;
+        let (replica, emitted) = (&mut self.shards.queues[at], &mut self.shards.emitted[at]);
         outputs.deliveries_requeued |= replica.take_lease_expiry();
         let mut more = false;
         for _ in 0..ROUTES_MAX {
@@ -208,8 +213,10 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         }
         more |= replica.transmit(&store.limits, &mut store.mail, now.mono);
         store.note_bulk_work(replica.shard(), replica.machine().has_bulk_work());
-        self.note_large_entry(at, now.mono);
-        if self.heartbeats.is_idle() && !self.queues[at].is_idle(FOLLOWER_IDLE_MILLIS, now.mono) {
+        Admission::of(self).note_large_entry(at, now.mono);
+        if self.heartbeats.is_idle()
+            && !self.shards.queues[at].is_idle(FOLLOWER_IDLE_MILLIS, now.mono)
+        {
             self.heartbeats.wake(now);
         }
         Ok(more)

@@ -46,14 +46,14 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 || replica.serving_term().is_some()
                 || (!here && replica.leader().is_some())
         }
-        self.queues.iter().all(led) && self.rows.iter().all(led)
+        self.shards.queues.iter().all(led) && self.shards.rows.iter().all(led)
     }
 
     /// Whether the next steps write a checkpoint, measure a segment or compare the rows of an
     /// install, which has no output.
     #[must_use]
     pub fn works_without_output(&self) -> bool {
-        let log = &self.store.log;
+        let log = &self.shards.store.log;
         (log.checkpoint_shard().is_some() && log.checkpoint_can_write())
             || log.is_measuring()
             || self.installs.is_staging()
@@ -68,21 +68,34 @@ impl<M: Machine, T: Copy> Lane<M, T> {
 
     #[must_use]
     pub fn metrics(&self) -> LaneMetrics {
-        let own = self.queues.iter().map(|it| it.channel_bytes() as u64);
+        let own = self
+            .shards
+            .queues
+            .iter()
+            .map(|it| it.channel_bytes() as u64);
         let hosts = self
             .remote_queues
             .replicas()
             .map(|it| it.channel_bytes() as u64);
-        self.store.metrics(own.chain(hosts).sum())
+        self.shards.store.metrics(own.chain(hosts).sum())
     }
 
     /// Takes time per shard, but not per queue or message.
     #[must_use]
     pub fn memory(&self) -> LaneMemory {
-        let log = self.store.log.status();
-        let definitions = &self.rows[DEFINITIONS];
-        let kept = self.queues.iter().map(|it| it.consensus().kept_bytes());
-        let unanswered: usize = self.queues.iter().map(Replica::unanswered_bytes).sum();
+        let log = self.shards.store.log.status();
+        let definitions = &self.shards.rows[DEFINITIONS];
+        let kept = self
+            .shards
+            .queues
+            .iter()
+            .map(|it| it.consensus().kept_bytes());
+        let unanswered: usize = self
+            .shards
+            .queues
+            .iter()
+            .map(Replica::unanswered_bytes)
+            .sum();
         let batch_bytes = (unanswered + self.held_publishes.bytes()) as u64;
         LaneMemory {
             write_cache_bytes: log.recent_bytes,
@@ -99,10 +112,10 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     #[must_use]
     pub fn progress(&self, shard: ShardId) -> Option<(Option<Index>, u64)> {
         let commit_micros = match rows_at(shard) {
-            Some(at) => self.rows[at].commit_micros,
-            None => self.queue_replica(shard)?.commit_micros,
+            Some(at) => self.shards.rows[at].commit_micros,
+            None => self.shards.queue_replica(shard)?.commit_micros,
         };
-        let checkpoint = self.store.log.durable_checkpoint(shard);
+        let checkpoint = self.shards.store.log.durable_checkpoint(shard);
         Some((checkpoint.map(|it| it.index), commit_micros))
     }
 
@@ -111,28 +124,29 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     #[must_use]
     pub fn head(&self, shard: ShardId) -> Option<Head> {
         match rows_at(shard) {
-            Some(at) => Some(self.rows[at].head()),
-            None => self.queue_replica(shard).map(Replica::head),
+            Some(at) => Some(self.shards.rows[at].head()),
+            None => self.shards.queue_replica(shard).map(Replica::head),
         }
     }
 
     /// The state machine of a queue shard, for tests and for reads that may be stale.
     #[must_use]
     pub fn machine(&self, shard: ShardId) -> Option<&M> {
-        self.queue_replica(shard).map(Replica::machine)
+        self.shards.machine(shard)
     }
 
     /// The state machine of a shard of rows.
     #[must_use]
     pub fn rows(&self, shard: ShardId) -> Option<&Rows> {
-        Some(self.rows[rows_at(shard)?].machine())
+        Some(self.shards.rows[rows_at(shard)?].machine())
     }
 
     /// Whether this node's sessions have sent the shard an input, such as an acknowledgement, that
     /// may not be committed yet.
     #[must_use]
     pub fn has_in_flight(&self, shard: ShardId) -> bool {
-        self.queue_replica(shard)
+        self.shards
+            .queue_replica(shard)
             .is_some_and(Replica::has_in_flight)
     }
 
@@ -140,8 +154,8 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     #[must_use]
     pub fn status(&self, shard: ShardId) -> Option<ShardStatus> {
         let mut status = match rows_at(shard) {
-            Some(at) => self.status_of(&self.rows[at]),
-            None => self.status_of(self.queue_replica(shard)?),
+            Some(at) => self.status_of(&self.shards.rows[at]),
+            None => self.status_of(self.shards.queue_replica(shard)?),
         };
         if let Some(replica) = self.removals.replica(shard) {
             // The replica is reported until its removal is on disk.
@@ -174,12 +188,12 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                     .serving_term()
                     .and_then(|term| self.leadership.reason(shard, term)),
                 is_blocked: consensus.leader_term().is_some()
-                    && self.store.blocked.contains(&shard),
-                bytes: self.store.log.referenced_bytes(shard),
+                    && self.shards.store.blocked.contains(&shard),
+                bytes: self.shards.store.log.referenced_bytes(shard),
                 work: replica.work(),
                 round_trips: replica.machine().round_trips(),
                 consumers: replica.machine().consumers(),
-                catch_up: self.install_progress(shard),
+                catch_up: self.installs.install_progress(shard),
             },
             matched,
             applied: replica.applied(),

@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
+use super::admission::chunk_window::ChunkWindow;
 use super::append_groups::AppendGroups;
-use super::chunk_window::ChunkWindow;
 use super::run::ApplyBudget;
 use super::{LaneMetrics, Limits};
 use crate::consensus::{DurableState, Entry, EntryKind};
@@ -40,7 +40,7 @@ pub(super) struct SharedResources {
     busy: BTreeSet<ShardId>,
     /// The time from an entry's append to its commit, in the shards that this node leads.
     pub(super) commits: Latencies,
-    /// The shards that accept no publishes, because disks are full ([`super::disks`]).
+    /// The shards that accept no publishes, because disks are full ([`super::admission::disks`]).
     pub(super) blocked: BTreeSet<ShardId>,
     /// The followers that are sent no publishes, because their disk is full.
     pub(super) paused: BTreeSet<(ShardId, NodeId)>,

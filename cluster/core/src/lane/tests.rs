@@ -26,7 +26,7 @@ mod stalled;
 
 use super::*;
 use crate::batch::Outcome;
-use crate::ids::{Incarnation, Time};
+use crate::ids::{Incarnation, Term, Time};
 use crate::inbox::{Input, Reconciling};
 use crate::log::disk::{Completion, Data};
 use crate::log::sim::SimDisk;
@@ -154,13 +154,13 @@ fn reconnections_do_not_cause_extra_ticks() {
     bench.inputs.push_back(Input::Connected { node });
     bench.run();
     bench.pass(1);
-    let tick = bench.lane.ticker.next();
+    let tick = bench.lane.shards.ticker.next();
     assert!(tick.is_some_and(|tick| tick > bench.now.mono));
     for _ in 0..10 {
         bench.inputs.push_back(Input::Disconnected { node });
         bench.inputs.push_back(Input::Connected { node });
         bench.pass(1);
-        assert_eq!(bench.lane.ticker.next(), tick);
+        assert_eq!(bench.lane.shards.ticker.next(), tick);
     }
 }
 
@@ -196,7 +196,7 @@ fn reconciling_resumes_one_shard_per_step_and_only_in_the_same_term() {
 #[test]
 fn reconciling_skips_only_the_positions_that_a_check_has_found_to_match() {
     let (mut bench, shard) = (Bench::new(), ShardId(1));
-    let term = bench.lane.led_term(shard).expect("it leads");
+    let term = bench.lane.shards.led_term(shard).expect("it leads");
     bench.propose(shard, 1, &[10, 20, 40]);
     bench.run();
     let check = |positions, values: &[u64]| {
@@ -298,7 +298,7 @@ fn slow_disk_refuses_batches_and_full_disk_holds_them_but_both_allow_deletes() {
     bench.propose(ShardId(1), 1, &[1, 2]);
     bench.run();
     bench.outputs = Outs::default();
-    bench.lane.options.pending_bytes_limit = 500_000;
+    bench.lane.shards.options.pending_bytes_limit = 500_000;
     bench.disk_responds = false;
     for ticket in 2..40 {
         // These batches are too large to wait for merging.

@@ -8,7 +8,10 @@
 //! - A lane without peers does not tick.
 
 use super::Lane;
+use super::admission::Admission;
+use super::definitions::Definitions;
 use super::dirty_shards::DirtyShards;
+use super::remote_queues::Hosts;
 use crate::consensus::Fitness;
 use crate::ids::{Instant, Now, ShardId};
 use crate::inbox::Outputs;
@@ -158,33 +161,37 @@ impl RaftTick {
 impl<M: Machine, T: Copy> Lane<M, T> {
     /// Runs the periodic checks and ticks the replicas, if a tick is due.
     pub(super) fn tick(&mut self, now: Now, outputs: &mut Outputs<M::Effect, T>) {
-        let Some(ticks) = self.ticker.due(now.mono) else {
+        let Some(ticks) = self.shards.ticker.due(now.mono) else {
             return;
         };
         self.tick_peers();
-        self.review_disks(now.mono);
-        self.record_commits(now.mono);
-        self.tick_rows(now.mono);
-        self.renew_definitions_lease(now.mono);
+        Admission::of(self).review_disks(now.mono);
+        if self.lifecycle.is_running() {
+            self.commits.record_commits(&mut self.shards, now.mono);
+        }
+        Definitions::of(self).tick_rows(now.mono);
+        Definitions::of(self).renew_definitions_lease(now.mono);
         self.renew_leases(now.mono, outputs);
         let mut tick = RaftTick {
             ticks,
             now: now.mono,
-            is_needed: self.tick_hosts(now, outputs) || !self.peers.is_empty(),
+            is_needed: Hosts::of(self).tick_hosts(now, outputs) || !self.peers.is_empty(),
             can_wait: true,
             impediment: self.own_impediment(now.mono),
             is_stopping: !self.lifecycle.is_running(),
             resigning: Vec::new(),
         };
-        for replica in &mut self.rows {
-            tick.run(replica, None, &mut self.dirty);
+        for replica in &mut self.shards.rows {
+            tick.run(replica, None, &mut self.shards.dirty);
         }
         self.tick_queues(&mut tick, now);
-        Replica::trim_batch_references(&mut self.queues, now.mono);
+        Replica::trim_batch_references(&mut self.shards.queues, now.mono);
         self.review_reads();
-        self.waits.tick(&self.queues, now.mono);
-        self.request_check(outputs);
-        self.ticker.schedule(now, tick.is_needed, tick.can_wait);
+        self.waits.tick(&self.shards.queues, now.mono);
+        self.reconciler.request_check(&mut self.shards, outputs);
+        self.shards
+            .ticker
+            .schedule(now, tick.is_needed, tick.can_wait);
         for (shard, impediment) in tick.resigning {
             self.yield_leadership(shard, impediment, outputs);
         }
@@ -194,17 +201,17 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     fn tick_queues(&mut self, tick: &mut RaftTick, now: Now) {
         // Missing definitions make a node unfit only for queue shards. For shard 0, Raft ensures
         // that a leader has them.
-        let ours = self.store.definitions_version;
+        let ours = self.shards.store.definitions_version;
         let lacks_definitions = self.leadership.lacks_definitions(ours, now.mono);
         let (peers, row_sync) = (&self.peers, &self.row_sync);
         let is_down = |node| peers.is_down(node);
-        let me = self.options.node;
+        let me = self.shards.options.node;
         let is_ahead = |node| node != me && !is_down(node) && row_sync.version_of(node) > ours;
-        for (replica, emitted) in self.queues.iter_mut().zip(&mut self.emitted) {
+        for (replica, emitted) in self.shards.queues.iter_mut().zip(&mut self.shards.emitted) {
             if replica.is_unused() {
                 continue;
             }
-            let is_stuck = self.store.blocked.contains(&replica.shard())
+            let is_stuck = self.shards.store.blocked.contains(&replica.shard())
                 && replica.consensus().stalled_micros() > 1000 * SETTLE_MILLIS
                 && !crate::broken!("stuck_leader_stays");
             // If no voter has newer definitions, each following leader would resign too.
@@ -214,27 +221,27 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             let impediment = stuck.or(is_behind.then_some(Impediment::OldDefinitions));
             tick.is_needed |= replica.watches_nodes();
             tick.can_wait &= !replica.waits_for_nodes();
-            tick.run(replica, impediment, &mut self.dirty);
-            let mut resources = self.store.resources(replica.shard(), now, emitted);
+            tick.run(replica, impediment, &mut self.shards.dirty);
+            let mut resources = self.shards.store.resources(replica.shard(), now, emitted);
             if replica.declare_down(is_down, &mut resources) {
-                self.dirty.insert(replica.shard());
+                self.shards.dirty.insert(replica.shard());
             }
-            replica.request_new_claims(is_down, now.mono, &mut self.store.mail);
+            replica.request_new_claims(is_down, now.mono, &mut self.shards.store.mail);
             if replica.expire_channels(now.mono) {
-                self.dirty.insert(replica.shard());
+                self.shards.dirty.insert(replica.shard());
             }
-            replica.repeat_announcement(peers.connected(), &mut self.store.mail, now.mono);
+            replica.repeat_announcement(peers.connected(), &mut self.shards.store.mail, now.mono);
         }
     }
 
     /// Sends reads to the leaders of the shards whose replicas here are not up to date.
     fn review_reads(&mut self) {
-        let is_full = self.store.log.space_for_publishes().is_none();
-        for replica in self.queues.iter_mut().skip(1) {
+        let is_full = self.shards.store.log.space_for_publishes().is_none();
+        for replica in self.shards.queues.iter_mut().skip(1) {
             let shard = replica.shard();
             let lacks_entries = is_full || self.installs.is_behind(shard);
             if replica.review_reads(lacks_entries) {
-                self.dirty.insert(shard);
+                self.shards.dirty.insert(shard);
             }
         }
     }

@@ -48,31 +48,36 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     /// For how many milliseconds this node's disk has been busy with one write.
     #[must_use]
     pub fn disk_wait_millis(&self, now: Instant) -> u64 {
-        self.store.log.running_write_micros(now) / 1000
+        self.shards.store.log.running_write_micros(now) / 1000
     }
 
     #[must_use]
     pub fn longest_wait(&self, now: Instant) -> Option<Wait> {
         let disk_millis = self.disk_wait_millis(now);
-        let waits = self.queues.iter().enumerate().filter_map(|(at, replica)| {
-            let (accepted, answered) = replica.batch_counts();
-            if replica.consensus().is_alone() {
-                // A single node does not tick, and has only its disk to wait for.
-                let is_waiting = answered < accepted && !replica.shard().is_unlogged();
-                return is_waiting.then_some((disk_millis, replica));
-            }
-            let (_, since) = self.waits.0.get(at).filter(|it| answered < it.0)?;
-            Some((now.micros_since(*since) / 1000, replica))
-        });
+        let waits = self
+            .shards
+            .queues
+            .iter()
+            .enumerate()
+            .filter_map(|(at, replica)| {
+                let (accepted, answered) = replica.batch_counts();
+                if replica.consensus().is_alone() {
+                    // A single node does not tick, and has only its disk to wait for.
+                    let is_waiting = answered < accepted && !replica.shard().is_unlogged();
+                    return is_waiting.then_some((disk_millis, replica));
+                }
+                let (_, since) = self.waits.0.get(at).filter(|it| answered < it.0)?;
+                Some((now.micros_since(*since) / 1000, replica))
+            });
         let (millis, replica) = waits.max_by_key(|it| it.0)?;
         let shard = replica.shard();
         let cause = match replica.leader().map(|it| it.1) {
             None => WaitCause::NoLeader,
-            Some(_) if self.store.blocked.contains(&shard) => WaitCause::FullDisks,
-            Some(node) if node != self.options.node && !self.peers.delivers(node) => {
+            Some(_) if self.shards.store.blocked.contains(&shard) => WaitCause::FullDisks,
+            Some(node) if node != self.shards.options.node && !self.peers.delivers(node) => {
                 WaitCause::Route(node)
             }
-            Some(node) if node == self.options.node && disk_millis > HUNG_DISK_MILLIS => {
+            Some(node) if node == self.shards.options.node && disk_millis > HUNG_DISK_MILLIS => {
                 WaitCause::OwnDisk
             }
             Some(node) => WaitCause::Leader(node),

@@ -7,7 +7,7 @@ use crate::timing::SETTLE_MILLIS;
 
 impl Peers {
     /// Returns whether the peer's disk has filled up or has space again.
-    pub(in crate::lane) fn set_disk(&mut self, node: NodeId, report: Option<DiskReport>) -> bool {
+    pub(crate) fn set_disk(&mut self, node: NodeId, report: Option<DiskReport>) -> bool {
         let was_full = self.has_full_disk(node);
         let is_full = report.as_ref().is_some_and(|it| it.free_bytes.is_none());
         let now = self.now;
@@ -20,16 +20,16 @@ impl Peers {
         was_full != is_full
     }
 
-    pub(in crate::lane) fn disk_of(&self, node: NodeId) -> Option<&DiskReport> {
+    pub(crate) fn disk_of(&self, node: NodeId) -> Option<&DiskReport> {
         self.all.get(&node)?.disk.as_ref()
     }
 
-    pub(in crate::lane) fn disks(&self) -> impl Iterator<Item = &DiskReport> {
+    pub(crate) fn disks(&self) -> impl Iterator<Item = &DiskReport> {
         self.all.values().filter_map(|it| it.disk.as_ref())
     }
 
     /// Deducts bytes from a peer's reserve, until its next report replaces the estimate.
-    pub(in crate::lane) fn charge_reserve(&mut self, node: NodeId, bytes: u64) {
+    pub(crate) fn charge_reserve(&mut self, node: NodeId, bytes: u64) {
         if let Some(disk) = self.all.get_mut(&node).and_then(|it| it.disk.as_mut()) {
             disk.late_publishes = disk.late_publishes.saturating_sub(bytes);
             disk.dead_letters = disk.dead_letters.saturating_sub(bytes);
@@ -37,21 +37,21 @@ impl Peers {
     }
 
     #[inline]
-    pub(in crate::lane) fn any_disk_is_full(&self) -> bool {
+    pub(crate) fn any_disk_is_full(&self) -> bool {
         self.full_disks > 0
     }
 
-    pub(in crate::lane) fn has_full_disk(&self, node: NodeId) -> bool {
+    pub(crate) fn has_full_disk(&self, node: NodeId) -> bool {
         self.disk_of(node).is_some_and(|it| it.free_bytes.is_none())
     }
 
-    pub(in crate::lane) fn note_own_full_disk(&mut self) {
+    pub(crate) fn note_own_full_disk(&mut self) {
         self.own_disk_full_at = Some(self.now);
     }
 
     /// Whether the disk of this node or a peer is full, or was a moment ago. A disk near the limit
     /// crosses it with every checkpoint.
-    pub(in crate::lane) fn was_recently_full(&self, node: NodeId) -> bool {
+    pub(crate) fn was_recently_full(&self, node: NodeId) -> bool {
         let full_at = match node == self.me {
             true => self.own_disk_full_at,
             false => self.all.get(&node).and_then(|it| it.disk_full_at),

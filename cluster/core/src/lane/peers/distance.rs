@@ -39,12 +39,12 @@ impl Distance {
 }
 
 impl Peers {
-    pub(in crate::lane) fn note_round_trip(&mut self, node: NodeId, micros: u64) {
+    pub(crate) fn note_round_trip(&mut self, node: NodeId, micros: u64) {
         self.peer(node).distance.add(micros);
     }
 
     /// The factor for the windows to a peer, if enough round trips are known.
-    pub(in crate::lane) fn window_scale(&self, node: NodeId) -> Option<usize> {
+    pub(crate) fn window_scale(&self, node: NodeId) -> Option<usize> {
         self.all.get(&node)?.distance.scale()
     }
 }

@@ -19,20 +19,20 @@ const MARK: u64 = 1 << 63;
 
 /// How a packet has arrived.
 #[derive(Clone, Copy)]
-pub(in crate::lane) struct Arrival {
+pub(crate) struct Arrival {
     /// The other end of the link.
-    pub(in crate::lane) from: NodeId,
-    pub(in crate::lane) class: TrafficClass,
-    pub(in crate::lane) at: Instant,
+    pub(crate) from: NodeId,
+    pub(crate) class: TrafficClass,
+    pub(crate) at: Instant,
 }
 
 /// An envelope for this node.
-pub(in crate::lane) struct Delivery {
+pub(crate) struct Delivery {
     /// The original sender.
-    pub(in crate::lane) from: NodeId,
-    pub(in crate::lane) envelope: Bytes,
+    pub(crate) from: NodeId,
+    pub(crate) envelope: Bytes,
     /// An envelope on a later route has overtaken this one.
-    pub(in crate::lane) is_late: bool,
+    pub(crate) is_late: bool,
 }
 
 /// The stamps of the routes to and from one peer.
@@ -90,7 +90,7 @@ impl Peers {
     }
 
     /// Addresses this step's envelopes, which begin at `first`, and adds this layer's own packets.
-    pub(in crate::lane) fn dispatch(
+    pub(crate) fn dispatch(
         &mut self,
         round: HeartbeatRound,
         mail: &mut Vec<Envelope>,
@@ -134,7 +134,7 @@ impl Peers {
     }
 
     /// Handles a packet, whose encoding is `bytes`. Returns its envelope if that is for this node.
-    pub(in crate::lane) fn receive(
+    pub(crate) fn receive(
         &mut self,
         arrival: Arrival,
         packet: Packet,

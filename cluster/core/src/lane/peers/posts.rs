@@ -18,24 +18,24 @@ pub(super) struct PostCounts {
 }
 
 impl Peers {
-    pub(in crate::lane) fn note_sent_post(&mut self, to: NodeId) {
+    pub(crate) fn note_sent_post(&mut self, to: NodeId) {
         let posts = &mut self.peer(to).posts;
         posts.sent += 1;
         posts.is_report_due = true;
     }
 
-    pub(in crate::lane) fn note_received_post(&mut self, from: NodeId) {
+    pub(crate) fn note_received_post(&mut self, from: NodeId) {
         let posts = &mut self.peer(from).posts;
         posts.accounted = posts.accounted.saturating_add(1);
     }
 
     /// Schedules another report, because the previous route may have lost the last one.
-    pub(in crate::lane) fn repeat_post_report(&mut self, to: NodeId) {
+    pub(crate) fn repeat_post_report(&mut self, to: NodeId) {
         let posts = &mut self.peer(to).posts;
         posts.is_report_due = posts.sent > 0;
     }
 
-    pub(in crate::lane) fn take_lost_posts(&mut self) -> u64 {
+    pub(crate) fn take_lost_posts(&mut self) -> u64 {
         std::mem::take(&mut self.lost_posts)
     }
 

@@ -15,7 +15,7 @@ const RELAYS_PROBED_MAX: usize = 8;
 
 /// A change that the rest of the lane must handle.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::lane) enum RouteChange {
+pub(crate) enum RouteChange {
     Connected,
     /// The peer stays reachable, but earlier messages to it may be lost.
     Rerouted,
@@ -23,7 +23,7 @@ pub(in crate::lane) enum RouteChange {
 }
 
 impl Peers {
-    pub(in crate::lane) fn relays(&self) -> BTreeMap<NodeId, NodeId> {
+    pub(crate) fn relays(&self) -> BTreeMap<NodeId, NodeId> {
         let peers = self.all.iter();
         peers
             .filter_map(|(node, peer)| Some((*node, peer.path.via?)))
@@ -32,12 +32,12 @@ impl Peers {
 
     /// Returns the relays if they have changed since the last call.
     #[inline]
-    pub(in crate::lane) fn take_relays(&mut self) -> Option<BTreeMap<NodeId, NodeId>> {
+    pub(crate) fn take_relays(&mut self) -> Option<BTreeMap<NodeId, NodeId>> {
         std::mem::take(&mut self.have_relays_changed).then(|| self.relays())
     }
 
     #[inline]
-    pub(in crate::lane) fn take_changes(&mut self) -> Vec<(NodeId, RouteChange)> {
+    pub(crate) fn take_changes(&mut self) -> Vec<(NodeId, RouteChange)> {
         std::mem::take(&mut self.changes)
     }
 
@@ -46,7 +46,7 @@ impl Peers {
     }
 
     /// Records that this node's link to `node` was established or lost.
-    pub(in crate::lane) fn set_link(&mut self, node: NodeId, is_linked: bool) {
+    pub(crate) fn set_link(&mut self, node: NodeId, is_linked: bool) {
         let path = &mut self.peer(node).path;
         path.set_linked(is_linked);
         match (path.via, is_linked) {
@@ -63,7 +63,7 @@ impl Peers {
         }
     }
 
-    pub(in crate::lane) fn note_retransmission(&mut self, node: NodeId) {
+    pub(crate) fn note_retransmission(&mut self, node: NodeId) {
         self.peer(node).path.has_retransmitted = true;
     }
 
@@ -118,12 +118,12 @@ impl Peers {
     }
 
     #[inline]
-    pub(in crate::lane) fn needs_review(&self) -> bool {
+    pub(crate) fn needs_review(&self) -> bool {
         self.needs_review
     }
 
     /// Changes routes and sends probes. Returns true if the next tick must run on time.
-    pub(in crate::lane) fn review(&mut self) -> bool {
+    pub(crate) fn review(&mut self) -> bool {
         let now = self.now;
         self.needs_review = false;
         let mut is_searching = false;

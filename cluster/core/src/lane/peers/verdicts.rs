@@ -58,15 +58,15 @@ fn are_most_links(count: usize, members: &BTreeSet<NodeId>) -> bool {
 /// Exchanging observations.
 impl Peers {
     /// This node's observations.
-    pub(in crate::lane) fn report(&self) -> &SteadinessReport {
+    pub(crate) fn report(&self) -> &SteadinessReport {
         &self.verdicts.own
     }
 
-    pub(in crate::lane) fn announce_stop(&mut self) {
+    pub(crate) fn announce_stop(&mut self) {
         self.verdicts.own.is_stopping = true;
     }
 
-    pub(in crate::lane) fn receive_report(&mut self, from: NodeId, report: SteadinessReport) {
+    pub(crate) fn receive_report(&mut self, from: NodeId, report: SteadinessReport) {
         let (me, now, is_down) = (self.me, self.now, self.is_down(from));
         match &mut self.peer(from).history {
             Some(history) => history.receive(me, report, is_down, now),
@@ -75,7 +75,7 @@ impl Peers {
     }
 
     /// Updates this node's report and the verdicts if that is due. Returns whether it was.
-    pub(in crate::lane) fn review_verdicts(&mut self, members: &BTreeSet<NodeId>) -> bool {
+    pub(crate) fn review_verdicts(&mut self, members: &BTreeSet<NodeId>) -> bool {
         let now = self.now;
         for (node, peer) in &mut self.all {
             let is_down = peer.is_absent_for(DECLARE_DOWN_MILLIS, now);
@@ -140,7 +140,7 @@ impl Peers {
     }
 
     /// Whether a node has announced its shutdown.
-    pub(in crate::lane) fn is_stopping(&self, node: NodeId) -> bool {
+    pub(crate) fn is_stopping(&self, node: NodeId) -> bool {
         self.report_of(node).is_some_and(|it| it.is_stopping)
     }
 }
@@ -161,7 +161,7 @@ impl Peers {
         })
     }
 
-    pub(in crate::lane) fn is_unsteady(&self, node: NodeId) -> bool {
+    pub(crate) fn is_unsteady(&self, node: NodeId) -> bool {
         self.verdicts.unsteady.contains_key(&node) && !crate::broken!("unsteady_nodes_lead")
     }
 
@@ -177,7 +177,7 @@ impl Peers {
         (most > second && are_most_links(most, members)).then_some(node)
     }
 
-    pub(in crate::lane) fn is_poorly_linked(&self, node: NodeId) -> bool {
+    pub(crate) fn is_poorly_linked(&self, node: NodeId) -> bool {
         self.verdicts.poorly_linked == Some(node)
     }
 
@@ -220,7 +220,7 @@ impl Peers {
     }
 
     /// A node to which this node has no path, although at least half of the nodes have one.
-    pub(in crate::lane) fn missed_peer(&self) -> Option<NodeId> {
+    pub(crate) fn missed_peer(&self) -> Option<NodeId> {
         let silent = self.report().peers.iter().filter(|it| it.1.is_silent);
         silent.map(|it| *it.0).find(|node| {
             let observations = self.observations(*node);
@@ -242,7 +242,7 @@ impl Peers {
     }
 
     /// Extends the doubt, because a healthy peer needs time to be heard once the network works.
-    pub(in crate::lane) fn review_own_network(&mut self, members: &Members) {
+    pub(crate) fn review_own_network(&mut self, members: &Members) {
         if !self.has_good_network(members) {
             if self.verdicts.doubt_until <= self.now {
                 self.verdicts.doubt_since = self.now;
@@ -251,17 +251,17 @@ impl Peers {
         }
     }
 
-    pub(in crate::lane) fn trusts_own_network(&self, members: &Members) -> bool {
+    pub(crate) fn trusts_own_network(&self, members: &Members) -> bool {
         self.verdicts.doubt_until <= self.now && self.has_good_network(members)
     }
 
-    pub(in crate::lane) fn has_doubted_too_long(&self) -> bool {
+    pub(crate) fn has_doubted_too_long(&self) -> bool {
         self.now < self.verdicts.doubt_until
             && self.verdicts.doubt_since.plus_millis(SETTLE_MILLIS) <= self.now
     }
 
     /// This node's own network cannot explain a silence that a majority observes.
-    pub(in crate::lane) fn may_blame(&self, silent: NodeId, members: &Members) -> bool {
+    pub(crate) fn may_blame(&self, silent: NodeId, members: &Members) -> bool {
         let agrees =
             |node| node == self.me || (!self.is_down(node) && self.witnesses_silence(node, silent));
         self.trusts_own_network(members)

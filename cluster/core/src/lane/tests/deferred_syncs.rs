@@ -8,7 +8,7 @@ use crate::inbox::Input;
 
 fn deferring() -> Bench {
     let mut bench = Bench::new();
-    bench.lane.options.confirms_before_sync = true;
+    bench.lane.shards.options.confirms_before_sync = true;
     bench
 }
 
@@ -17,7 +17,7 @@ fn confirms_before_sync(bench: &mut Bench, ticket: u32) -> bool {
     bench.run();
     let outcome = bench.outputs.outcomes.pop();
     assert_eq!(outcome, Some((ticket, Outcome::Stored)));
-    bench.lane.store.log.has_unsynced_writes()
+    bench.lane.shards.store.log.has_unsynced_writes()
 }
 
 #[test]
@@ -34,7 +34,7 @@ fn syncs_are_deferred_only_while_no_shard_has_another_member() {
             let input = Input::ChangeMembers { shard, changes };
             bench.inputs.push_back(input);
             bench.run();
-            assert!(!bench.lane.store.log.has_unsynced_writes());
+            assert!(!bench.lane.shards.store.log.has_unsynced_writes());
             assert_eq!(confirms_before_sync(&mut bench, ticket), defers);
         }
     }
@@ -49,5 +49,5 @@ fn graceful_shutdown_waits_for_the_deferred_sync() {
     assert!(!bench.outputs.stopped);
     bench.pass(100);
     bench.pass(100);
-    assert!(bench.outputs.stopped && !bench.lane.store.log.has_unsynced_writes());
+    assert!(bench.outputs.stopped && !bench.lane.shards.store.log.has_unsynced_writes());
 }

@@ -230,7 +230,7 @@ fn new_leader_responds_to_a_request_from_before_its_first_commit() {
     // The remaining voter can vote, but does not get the new leader's first entry.
     (net.stalled, net.held_up) = (None, Some(other));
     net.pass(400);
-    let replica = &net.lane(one).rows[0];
+    let replica = &net.lane(one).shards.rows[0];
     assert!(replica.consensus().leader_term().is_some() && replica.serving_term().is_none());
     assert!(fresh(&net, other) <= 600);
     // No time passes, so no further request is due.
@@ -342,7 +342,7 @@ fn batch_is_refused_if_no_voter_has_its_definitions() {
         let mut done = net.done(sender);
         done.sort_by_key(|it| it.0);
         assert_eq!(done, [(1, outcome), (2, Outcome::Stored)]);
-        let has_resigned = net.lane(leader).led_term(shard).is_none();
+        let has_resigned = net.lane(leader).shards.led_term(shard).is_none();
         assert_eq!(has_resigned, has_current_voter);
     }
 }
@@ -420,7 +420,7 @@ fn unlogged_rows_are_relayed_around_a_broken_link() {
 fn suspended_node_must_renew_its_leases() {
     let (mut net, [leader, one, _]) = cluster();
     let leads = |net: &Net| {
-        let lease = net.lane(leader).rows[0].consensus().lease_until();
+        let lease = net.lane(leader).shards.rows[0].consensus().lease_until();
         lease > net.now.mono
     };
     net.lost = 100;
@@ -479,7 +479,7 @@ fn node_that_applies_a_change_and_a_removal_in_one_step_waits_for_the_removed_me
     let mut net = Net::founded_by((1..=5).map(NodeId).collect(), 5, 1);
     (0..5).for_each(|a| (0..a).for_each(|b| net.link(a, b)));
     net.pass(5_000);
-    let leads = |at: &usize| net.lane(*at).rows[0].serving_term().is_some();
+    let leads = |at: &usize| net.lane(*at).shards.rows[0].serving_term().is_some();
     let leader = (0..5).find(leads).expect("a leader is elected");
     let (slow, removed) = ((leader + 1) % 5, (leader + 2) % 5);
     let others = || (0..5).filter(|at| *at != removed);
@@ -539,11 +539,11 @@ fn node_that_is_not_a_member_yet_gets_no_lease() {
         net.link(a, b);
     }
     net.pass(5_000);
-    let leads = |at: &usize| net.lane(*at).rows[0].serving_term().is_some();
+    let leads = |at: &usize| net.lane(*at).shards.rows[0].serving_term().is_some();
     let leader = (0..2).find(leads).expect("a leader is elected");
     let (joiner, stamp) = (net.id(2), net.now.mono.0);
     let lane = net.nodes[leader].lane.as_mut().expect("started");
-    let version = lane.rows[0].machine().version();
+    let version = lane.shards.rows[0].machine().version();
     lane.definitions_lease
         .receive_request(joiner, stamp, version);
     net.pass(200);
@@ -563,11 +563,11 @@ fn transaction_that_a_relay_has_lost_is_resent_when_the_relay_ends() {
     // The relay stays in use during the probation of the link.
     net.link(leader, one);
     net.relays = false;
-    let version = |net: &Net| net.lane(leader).rows[0].machine().version();
+    let version = |net: &Net| net.lane(leader).shards.rows[0].machine().version();
     let before = version(&net);
     put(&mut net, one, 2);
     assert_eq!(version(&net), before, "the relay has lost it");
     net.relays = true;
-    net.pass(net.lane(one).options.resend_after_millis * 3 / 4);
+    net.pass(net.lane(one).shards.options.resend_after_millis * 3 / 4);
     assert_eq!(net.committed(one), [2]);
 }

@@ -16,8 +16,8 @@ fn cluster() -> (Net, usize) {
 
 /// The remaining time of the leader's lease, in milliseconds.
 fn lease(net: &Net, leader: usize) -> u64 {
-    let at = super::super::queue_at(SHARD, &net.lane(leader).options).expect("hosted");
-    let lease = net.lane(leader).queues[at].consensus().lease_until();
+    let at = super::super::queue_at(SHARD, &net.lane(leader).shards.options).expect("hosted");
+    let lease = net.lane(leader).shards.queues[at].consensus().lease_until();
     lease.micros_since(net.now.mono) / 1000
 }
 

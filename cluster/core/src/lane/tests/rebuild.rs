@@ -6,6 +6,7 @@ use super::double::{Ask, Double, KEY, Told, put};
 use crate::consensus::MemberChange;
 use crate::ids::{BodyLocation, Incarnation, Index, NodeId, Now, ReplicaId, ShardId, Term, Time};
 use crate::inbox::{Corruption, Inbox, Input, Outputs};
+use crate::lane::rebuild::Rebuild;
 use crate::lane::{Lane, Options, ShardStatus, queue_at};
 use crate::log::disk::{FileName, Op};
 use crate::log::sim::SimDisk;
@@ -273,7 +274,7 @@ fn install_that_is_being_saved_survives_the_loss_of_unwritten_copies() {
     }
     assert!(pair.lane(1).installs.is_active(SHARD), "not saved");
     let lane = pair.nodes[1].lane.as_mut().expect("started");
-    lane.store.log.lose_adopted();
+    lane.shards.store.log.lose_adopted();
     pair.run();
     // The install must not finish, or the founder would be told that it is on disk.
     assert!(pair.lane(1).installs.is_active(SHARD));
@@ -417,7 +418,7 @@ fn readded_member_gets_a_checkpoint_that_lists_it() {
     change(&mut pair, MemberChange::Remove(replica));
     assert_eq!(pair.status(0).members.learners, []);
     let lane = pair.nodes[0].lane.as_mut().expect("started");
-    lane.store.log.request_checkpoint(SHARD);
+    lane.shards.store.log.request_checkpoint(SHARD);
     pair.pass(200);
     change(&mut pair, MemberChange::Learner(replica));
     pair.drops_transfers = false;
@@ -535,8 +536,8 @@ fn a_joiner_that_was_installed_and_then_gets_the_log_knows_the_members() {
     // Simulates a checkpoint from another node that was briefly the leader.
     let now = pair.now;
     let lane = pair.nodes[1].lane.as_mut().expect("started");
-    let at = queue_at(SHARD, &lane.options).expect("a queue shard");
-    let replica = &mut lane.queues[at];
+    let at = queue_at(SHARD, &lane.shards.options).expect("a queue shard");
+    let replica = &mut lane.shards.queues[at];
     let (mut state, members) = (replica.blank_state(), head.members.clone());
     state.restore(head);
     std::mem::swap(replica.machine_mut(), state.machine_mut());
@@ -605,8 +606,11 @@ fn corrupt_body_is_repaired_from_another_replica() {
 /// The follower loses its copy of a body, as after a restart, and then needs it.
 fn want_missing_body(pair: &mut Pair, id: u64) -> BodyOf {
     let lane = pair.nodes[1].lane.as_mut().expect("started");
-    let at = queue_at(SHARD, &lane.options).expect("hosted");
-    let (machine, mut bodies) = (lane.queues[at].machine_mut(), lane.store.log.bodies(SHARD));
+    let at = queue_at(SHARD, &lane.shards.options).expect("hosted");
+    let (machine, mut bodies) = (
+        lane.shards.queues[at].machine_mut(),
+        lane.shards.store.log.bodies(SHARD),
+    );
     let mut live = Vec::new();
     machine.live(KEY, id..=id, &mut live);
     let (key, len, missing) = (KEY, live[0].len, BodyLocation::default());
@@ -649,7 +653,7 @@ fn a_missing_body_that_only_another_follower_has_is_not_reported() {
         kind: TransferKind::Bodies { first, bodies },
     };
     let lane = pair.nodes[1].lane.as_mut().expect("started");
-    lane.receive_repair_message(NodeId(3), SHARD, answer);
+    Rebuild::of(lane).receive_repair_message(NodeId(3), SHARD, answer);
     pair.pass(400);
     assert_body_was_fetched(&pair, 2);
     assert_eq!(pair.damaged, []);
@@ -664,7 +668,11 @@ fn missing_body_is_not_reported_if_its_leader_has_a_later_term_than_the_applied_
     let (node, term) = (NodeId(1), Term(pair.status(1).applied.1.0 + 1));
     let founder = pair.nodes[0].lane.as_mut().expect("started");
     let announcement = PeerMessage::Leader { node, term };
-    founder.store.mail.send(NodeId(2), SHARD, &announcement);
+    founder
+        .shards
+        .store
+        .mail
+        .send(NodeId(2), SHARD, &announcement);
     pair.pass(400);
     assert_eq!(pair.status(1).leader, Some((term, node)));
     want_missing_body(&mut pair, 2);

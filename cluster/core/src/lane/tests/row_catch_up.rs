@@ -5,6 +5,8 @@ use bytes::{Bytes, BytesMut};
 use super::remote_queues::{Net, key};
 use crate::batch::HEADER_BYTES;
 use crate::ids::{NodeId, ShardId};
+use crate::lane::admission::Admission;
+use crate::lane::definitions::Definitions;
 use crate::members::fixtures::{bootstrap_rows, removal};
 use crate::rows::{RowGap, RowKey, Transaction, Version, WaitFor, Write};
 
@@ -131,7 +133,7 @@ fn silently_lost_report_delays_routing_only_briefly() {
         net.pass(5_000);
         net.held_up = Some(leader);
         let lane = net.nodes[router].lane.as_mut().expect("started");
-        lane.begin_row_catch_up(net.now.mono);
+        Definitions::of(lane).begin_row_catch_up(net.now.mono);
         net.pass(120);
         net.lose_held();
         assert_eq!(gaps(&net, leader), []);
@@ -144,8 +146,8 @@ fn silently_lost_report_delays_routing_only_briefly() {
 fn leader_without_space_for_definitions_admits_only_reports() {
     let (mut net, [leader, ..]) = cluster();
     let lane = net.nodes[leader].lane.as_mut().expect("started");
-    lane.store.log.set_free_disk(0);
-    lane.store.log.expect_entries(1 << 30);
+    lane.shards.store.log.set_free_disk(0);
+    lane.shards.store.log.expect_entries(1 << 30);
     let row = gap(1, 2).key();
     for (writes, is_admitted) in [
         (vec![], false),
@@ -160,7 +162,7 @@ fn leader_without_space_for_definitions_admits_only_reports() {
         };
         let mut entry = BytesMut::zeroed(HEADER_BYTES);
         transaction.encode(&mut entry);
-        let admits = lane.admit(ShardId::DEFINITIONS, &entry.freeze());
+        let admits = Admission::of(lane).admit(ShardId::DEFINITIONS, &entry.freeze());
         assert_eq!(admits, is_admitted, "{transaction:?}");
     }
 }
@@ -249,7 +251,7 @@ fn owner_that_restarts_after_its_response_is_asked_again() {
     net.pass(2_000);
     let lane = net.nodes[router].lane.as_mut().expect("started");
     assert!(!lane.row_sync.copied_version(id).includes(before_restart));
-    lane.begin_row_catch_up(net.now.mono);
+    Definitions::of(lane).begin_row_catch_up(net.now.mono);
     lane.row_catch_up
         .receive_response(id, u64::MAX, before_restart);
     assert!(!routes(&net, router));

@@ -108,7 +108,11 @@ fn batch(origin: OriginId, seq: Seq, value: u64) -> Bytes {
 #[test]
 fn resent_batch_gets_its_recorded_outcome_without_a_new_entry() {
     let mut leader = Leader::new();
-    let term = leader.lane.led_term(SHARD).expect("it is the only voter");
+    let term = leader
+        .lane
+        .shards
+        .led_term(SHARD)
+        .expect("it is the only voter");
     leader
         .inputs
         .push_back(Input::Reconciled { shard: SHARD, term });
@@ -132,7 +136,11 @@ fn resent_batch_gets_its_recorded_outcome_without_a_new_entry() {
 #[test]
 fn a_batch_waits_for_as_long_as_the_new_leader_reconciles() {
     let mut leader = Leader::new();
-    let term = leader.lane.led_term(SHARD).expect("it is the only voter");
+    let term = leader
+        .lane
+        .shards
+        .led_term(SHARD)
+        .expect("it is the only voter");
     let reconciled = |term| Input::Reconciled { shard: SHARD, term };
     leader.inputs.push_back(reconciled(term));
     leader.receive(opening(SENDER, Incarnation(1), Time(0)));
@@ -153,12 +161,18 @@ fn a_batch_waits_for_as_long_as_the_new_leader_reconciles() {
 #[test]
 fn leader_holds_batches_until_it_has_reconciled_with_installed_definitions() {
     let mut leader = Leader::new();
-    let term = leader.lane.led_term(SHARD).expect("it is the only voter");
+    let term = leader
+        .lane
+        .shards
+        .led_term(SHARD)
+        .expect("it is the only voter");
     let reconciled = || Input::Reconciled { shard: SHARD, term };
     leader.inputs.push_back(reconciled());
     leader.receive(opening(SENDER, Incarnation(1), Time(0)));
     let origin = leader.opened_origin().expect("the leader has answered");
-    leader.lane.reconcile_again(&mut leader.outputs);
+    let lane = &mut leader.lane;
+    lane.reconciler
+        .reconcile_again(&mut lane.shards, &mut leader.outputs);
     let page = leader.outputs.reconcile.take().expect("a page is due");
     assert_eq!((page.shard, page.term, page.next), (SHARD, term, 0));
     leader.receive(first_batch(origin));

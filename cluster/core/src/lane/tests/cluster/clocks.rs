@@ -20,7 +20,7 @@ fn node_that_starts_with_a_clock_ahead_does_not_advance_the_time_of_a_shard() {
         }
         let lane = cluster.nodes[wrong].lane.as_ref().expect("runs");
         let now = cluster.now(1 - wrong).wall.0;
-        for replica in &lane.queues[1..] {
+        for replica in &lane.shards.queues[1..] {
             let (_, leader) = replica.leader().expect("has a leader");
             led_by_wrong_clock += u32::from(leader == cluster.nodes[wrong].id);
             let time = replica.applied_time().0;

@@ -3,6 +3,7 @@
 use super::*;
 use crate::inbox::Recovery;
 use crate::lane::ShardHealth;
+use crate::lane::rebuild::Rebuild;
 use crate::lane::tests::double::SHARE;
 use crate::members::recovery::{Diagnosis, diagnose};
 use crate::members::{CLUSTER_VERSION, fixtures};
@@ -120,7 +121,8 @@ fn a_replica_fetches_only_the_bodies_that_it_missed() {
     cluster.publish(first, 50);
     cluster.consume(1..=10);
     let lane = cluster.nodes[first].lane.as_mut().expect("it runs");
-    lane.consensus(SHARD)
+    lane.shards
+        .consensus(SHARD)
         .expect("hosted")
         .compact(Index(u64::MAX));
     assert_eq!(cluster.health(first).lagging.len(), 1);
@@ -247,7 +249,8 @@ fn bodies_that_queues_share_are_compacted_and_fetched_once() {
     let left = (1..=200).step_by(4).flat_map(|value| [value; 5]);
 
     let lane = cluster.nodes[first].lane.as_mut().expect("it runs");
-    lane.consensus(SHARD)
+    lane.shards
+        .consensus(SHARD)
         .expect("hosted")
         .compact(Index(u64::MAX));
     cluster.sent_bytes = 0;
@@ -292,8 +295,8 @@ fn repeated_reports_of_one_install_do_not_keep_a_transfer_alive() {
     cluster.publish(small, 400);
     let (from, later) = (cluster.nodes[small].id, cluster.now.plus_millis(60_000));
     let lane = cluster.nodes[first].lane.as_mut().expect("it runs");
-    lane.begin_transfer(SHARD, later);
-    let (_, (index, term), members) = lane.queues[1].position();
+    Rebuild::of(lane).begin_transfer(SHARD, later);
+    let (_, (index, term), members) = lane.shards.queues[1].position();
     let (replica, _) = lane.transfers.receiver(SHARD).expect("a transfer");
     for second in 0..=5 {
         let members = members.clone();
@@ -304,8 +307,8 @@ fn repeated_reports_of_one_install_do_not_keep_a_transfer_alive() {
             kind: TransferKind::Installed { term, members },
         };
         let now = later.plus_millis(second * 1_000);
-        lane.receive_transfer_request(from, SHARD, report, now);
-        lane.send_transfers(now);
+        Rebuild::of(lane).receive_transfer_request(from, SHARD, report, now);
+        Rebuild::of(lane).send_transfers(now);
         assert_eq!(lane.transfers.is_active(SHARD), second < 5);
     }
 }
@@ -321,8 +324,8 @@ fn receiver_that_does_not_respond_lets_other_replicas_have_their_transfers() {
     // No message is delivered from here on, so each transfer times out.
     let receivers = [1, 2, 3].map(|minutes| {
         let now = cluster.now.plus_millis(minutes * 60_000);
-        lane.send_transfers(now);
-        lane.begin_transfer(SHARD, now);
+        Rebuild::of(lane).send_transfers(now);
+        Rebuild::of(lane).begin_transfer(SHARD, now);
         lane.transfers.receiver(SHARD).expect("a transfer").0
     });
     assert_ne!(receivers[0], receivers[1]);
@@ -336,7 +339,7 @@ fn assert_stalled_receiver_loses_its_turn(is_withheld: TransferFilter) {
     cluster.crash(waiting);
     cluster.publish(first, 5);
     let lane = cluster.nodes[first].lane.as_mut().expect("it runs");
-    let consensus = lane.consensus(SHARD).expect("hosted");
+    let consensus = lane.shards.consensus(SHARD).expect("hosted");
     consensus.compact(Index(u64::MAX));
     let id = cluster.nodes[stalled].id;
     cluster.network.withheld = Some((id, is_withheld));

@@ -11,7 +11,12 @@ const MIB: u32 = 1 << 20;
 
 impl Pair {
     fn options(&mut self, at: usize) -> &mut Options {
-        &mut self.nodes[at].lane.as_mut().expect("started").options
+        &mut self.nodes[at]
+            .lane
+            .as_mut()
+            .expect("started")
+            .shards
+            .options
     }
 
     fn store(&mut self, shard: u32, messages: u32, len: u32) {

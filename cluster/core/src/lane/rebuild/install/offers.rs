@@ -8,7 +8,7 @@
 use std::collections::VecDeque;
 
 use crate::ids::{Index, Instant, NodeId, ReplicaId, ShardId};
-use crate::lane::transfer::OFFER_AGAIN_MILLIS;
+use crate::lane::rebuild::transfer::OFFER_AGAIN_MILLIS;
 use crate::peer_message::{Transfer, TransferKind};
 
 /// How long an offer stays valid, which is a little longer than the interval between offers.

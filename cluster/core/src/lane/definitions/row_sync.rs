@@ -13,13 +13,14 @@ mod responses;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::definitions_lease::DefinitionsLease;
+use super::Definitions;
+use super::lease::DefinitionsLease;
 use super::local_rows::receiver::RowReceiver;
 use super::local_rows::sender::RowSender;
-use super::{DEFINITIONS, LOCAL_ROWS, Lane, leases};
 use crate::consensus::Members;
 use crate::ids::{Incarnation, Instant, NodeId, Now, Seq, ShardId};
 use crate::inbox::Outputs;
+use crate::lane::{DEFINITIONS, LOCAL_ROWS, Lane, leases};
 use crate::machine::Machine;
 use crate::peer_message::{Mail, PeerMessage, RowChunk};
 use crate::rows::{Change, Committed, Propagated, Rows, Version};
@@ -27,10 +28,10 @@ use crate::timing::KEEPALIVE_MILLIS;
 
 /// The position of the held responses to changes of unlogged rows that must reach all routing nodes
 /// ([`crate::rows::WaitFor::Routers`]). It follows the positions of `Lane::rows`.
-pub(super) const LOCAL_ROUTES: usize = 2;
+pub(crate) const LOCAL_ROUTES: usize = 2;
 
 /// Tracks which rows the other nodes have, and holds the responses that wait for them.
-pub(super) struct RowSync<T> {
+pub(crate) struct RowSync<T> {
     /// The incarnation to which this node's unlogged rows belong.
     incarnation: Incarnation,
     last_feed_id: u64,
@@ -71,10 +72,10 @@ struct Peer {
 }
 
 /// A transaction's result, and the version of the rows after its entry.
-pub(super) struct Response<T> {
-    pub(super) ticket: T,
-    pub(super) committed: Option<Committed>,
-    pub(super) version: Version,
+pub(crate) struct Response<T> {
+    pub(crate) ticket: T,
+    pub(crate) committed: Option<Committed>,
+    pub(crate) version: Version,
 }
 
 struct HeldResponse<T> {
@@ -96,7 +97,7 @@ struct Routers<'a> {
 
 /// The state of the other nodes.
 impl<T> RowSync<T> {
-    pub(super) fn new(incarnation: Incarnation) -> Self {
+    pub(crate) fn new(incarnation: Incarnation) -> Self {
         Self {
             incarnation,
             // An acknowledgement names only its feed. One for an earlier process must not match,
@@ -117,12 +118,12 @@ impl<T> RowSync<T> {
     }
 
     /// The version of the definitions that this node routes with.
-    pub(super) fn announced_version(&self) -> Version {
+    pub(crate) fn announced_version(&self) -> Version {
         self.announced_version
     }
 
     /// The version of the definitions that another node has reported as applied.
-    pub(super) fn version_of(&self, node: NodeId) -> Version {
+    pub(crate) fn version_of(&self, node: NodeId) -> Version {
         self.peer_versions.get(&node).copied().unwrap_or_default()
     }
 
@@ -134,7 +135,7 @@ impl<T> RowSync<T> {
     }
 
     /// The version of this node's copy of a node's unlogged rows, or 0 if it has no copy.
-    pub(super) fn copied_version(&self, node: NodeId) -> Version {
+    pub(crate) fn copied_version(&self, node: NodeId) -> Version {
         self.mirrors
             .get(&node)
             .map_or(Version(0), RowReceiver::version)
@@ -155,7 +156,7 @@ impl<T> RowSync<T> {
         (self.peers.contains_key(&node) && mirror.is_complete()).then(|| mirror.incarnation())
     }
 
-    pub(super) fn deadline(&self) -> Option<Instant> {
+    pub(crate) fn deadline(&self) -> Option<Instant> {
         if self.mirrors.values().any(RowReceiver::is_replacing) {
             return Some(Instant(0));
         }
@@ -182,12 +183,12 @@ impl<T> RowSync<T> {
         }
     }
 
-    pub(super) fn disconnected(&mut self, node: NodeId) {
+    pub(crate) fn disconnected(&mut self, node: NodeId) {
         self.peers.remove(&node);
     }
 
     /// Queues changes of this node's unlogged rows for all peers. `rows` already include them.
-    pub(super) fn queue_changes(&mut self, changes: &[Change], rows: &Rows) {
+    pub(crate) fn queue_changes(&mut self, changes: &[Change], rows: &Rows) {
         for peer in self.peers.values_mut() {
             peer.feed.queue_changes(changes, rows);
         }
@@ -294,7 +295,7 @@ impl<T> RowSync<T> {
     }
 
     /// Deletes a node's rows of all incarnations up to this one (rule 16).
-    pub(super) fn fence<E>(
+    pub(crate) fn fence<E>(
         &mut self,
         node: NodeId,
         incarnation: Incarnation,
@@ -323,79 +324,9 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         self.row_sync.incarnation_of(node)
     }
 
-    /// The message that shows that this node is alive. It reports the applied definitions and the
-    /// clocks.
-    pub(super) fn keepalive(&self) -> PeerMessage {
-        PeerMessage::Keepalive {
-            version: self.row_sync.announced_version,
-            shown: self.clock.raw(),
-        }
-    }
-
-    /// Sends this step's changes to other nodes, and releases the responses and fetches that no
-    /// longer need to wait.
-    pub(super) fn sync_rows(&mut self, now: Now, outputs: &mut Outputs<M::Effect, T>) {
-        let version = self.rows[DEFINITIONS].machine().version();
-        let local_version = self.rows[LOCAL_ROWS].machine().version();
-        for (shard, changes) in &outputs.changes {
-            if *shard == ShardId::DEFINITIONS {
-                self.note_row_gaps(changes, now);
-            }
-        }
-        // The version can be announced now, because the driver applies the changes of a step before
-        // it sends the mail.
-        let is_new = version > self.row_sync.announced_version;
-        self.row_sync.announced_version = version;
-        let senders = std::mem::take(&mut self.rows[DEFINITIONS].applied_senders);
-        if is_new || !senders.is_empty() {
-            let waits = |node| senders.contains(&node);
-            let (keepalive, mail) = (self.keepalive(), &mut self.store.mail);
-            self.row_sync.report_version(&keepalive, waits, mail);
-        }
-        let (row_sync, mail) = (&mut self.row_sync, &mut self.store.mail);
-        row_sync.send_changes(now.mono, mail);
-        row_sync.advance_mirrors(mail, outputs);
-        let routers = Routers {
-            me: self.options.node,
-            members: self.rows[DEFINITIONS].consensus().members(),
-            lease: &self.definitions_lease,
-            now: now.mono,
-        };
-        row_sync.release(local_version, routers, &mut outputs.committed);
-        let needs_leader = row_sync.version_needing_leader(routers);
-        let mirrored = |node| row_sync.mirrored_version(node);
-        self.row_fetches
-            .release(now.mono, mirrored, &mut outputs.caught_up);
-        if let Some(version) = needs_leader {
-            self.query_lease_holders(version, now.mono);
-        }
-        self.catch_up_rows(now);
-        self.row_fetches
-            .send_requests(version, &mut self.store.mail);
-    }
-
-    /// Sends keepalives, repeats unanswered requests, and makes all queued changes urgent.
-    pub(super) fn tick_rows(&mut self, now: Instant) {
-        let keepalive = self.keepalive();
-        self.row_fetches.tick();
-        self.request_awaited_rows();
-        self.row_sync.urgent_version = self.rows[LOCAL_ROWS].machine().version();
-        let unlogged = &self.queues[0];
-        let announcement = unlogged.leader_announcement();
-        let announcement = announcement.as_ref().map(|it| (unlogged.shard(), it));
-        self.row_sync
-            .tick(&keepalive, announcement, now, &mut self.store.mail);
-        self.row_sync.track_propagation(Routers {
-            me: self.options.node,
-            members: self.rows[DEFINITIONS].consensus().members(),
-            lease: &self.definitions_lease,
-            now,
-        });
-    }
-
     /// Handles a message that concerns a whole node. Such messages are addressed to the shard of
     /// unlogged rows. `at` is the time of arrival.
-    pub(super) fn receive_node_message(
+    pub(crate) fn receive_node_message(
         &mut self,
         (from, at): (NodeId, Instant),
         message: PeerMessage,
@@ -410,7 +341,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 version,
                 resend,
             } => {
-                let (ack, mail) = ((received, version, resend), &mut self.store.mail);
+                let (ack, mail) = ((received, version, resend), &mut self.shards.store.mail);
                 self.row_sync
                     .receive_ack(from, feed_id, ack, now.mono, mail);
             }
@@ -420,7 +351,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 self.row_sync.peer_versions.insert(from, version);
             }
             PeerMessage::LeaseRequest { stamp, known } => {
-                self.respond_to_request(from, stamp, known, now.mono);
+                Definitions::of(self).respond_to_request(from, stamp, known, now.mono);
             }
             PeerMessage::DefinitionsLease { stamp, version, .. } => {
                 if let Some(sent) = leases::sent_at(stamp) {
@@ -450,11 +381,83 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             | PeerMessage::Client { .. } => {}
         }
     }
+}
+
+impl<M: Machine, T: Copy> Definitions<'_, M, T> {
+    /// The message that shows that this node is alive. It reports the applied definitions and the
+    /// clocks.
+    pub(crate) fn keepalive(&self) -> PeerMessage {
+        PeerMessage::Keepalive {
+            version: self.row_sync.announced_version,
+            shown: self.clock.raw(),
+        }
+    }
+
+    /// Sends this step's changes to other nodes, and releases the responses and fetches that no
+    /// longer need to wait.
+    pub(crate) fn sync_rows(&mut self, now: Now, outputs: &mut Outputs<M::Effect, T>) {
+        let version = self.shards.rows[DEFINITIONS].machine().version();
+        let local_version = self.shards.rows[LOCAL_ROWS].machine().version();
+        for (shard, changes) in &outputs.changes {
+            if *shard == ShardId::DEFINITIONS {
+                self.note_row_gaps(changes, now);
+            }
+        }
+        // The version can be announced now, because the driver applies the changes of a step before
+        // it sends the mail.
+        let is_new = version > self.row_sync.announced_version;
+        self.row_sync.announced_version = version;
+        let senders = std::mem::take(&mut self.shards.rows[DEFINITIONS].applied_senders);
+        if is_new || !senders.is_empty() {
+            let waits = |node| senders.contains(&node);
+            let (keepalive, mail) = (self.keepalive(), &mut self.shards.store.mail);
+            self.row_sync.report_version(&keepalive, waits, mail);
+        }
+        let (row_sync, mail) = (&mut self.row_sync, &mut self.shards.store.mail);
+        row_sync.send_changes(now.mono, mail);
+        row_sync.advance_mirrors(mail, outputs);
+        let routers = Routers {
+            me: self.shards.options.node,
+            members: self.shards.rows[DEFINITIONS].consensus().members(),
+            lease: &self.definitions_lease,
+            now: now.mono,
+        };
+        row_sync.release(local_version, routers, &mut outputs.committed);
+        let needs_leader = row_sync.version_needing_leader(routers);
+        let mirrored = |node| row_sync.mirrored_version(node);
+        self.row_fetches
+            .release(now.mono, mirrored, &mut outputs.caught_up);
+        if let Some(version) = needs_leader {
+            self.query_lease_holders(version, now.mono);
+        }
+        self.catch_up_rows(now);
+        self.row_fetches
+            .send_requests(version, &mut self.shards.store.mail);
+    }
+
+    /// Sends keepalives, repeats unanswered requests, and makes all queued changes urgent.
+    pub(crate) fn tick_rows(&mut self, now: Instant) {
+        let keepalive = self.keepalive();
+        self.row_fetches.tick();
+        self.request_awaited_rows();
+        self.row_sync.urgent_version = self.shards.rows[LOCAL_ROWS].machine().version();
+        let unlogged = &self.shards.queues[0];
+        let announcement = unlogged.leader_announcement();
+        let announcement = announcement.as_ref().map(|it| (unlogged.shard(), it));
+        self.row_sync
+            .tick(&keepalive, announcement, now, &mut self.shards.store.mail);
+        self.row_sync.track_propagation(Routers {
+            me: self.shards.options.node,
+            members: self.shards.rows[DEFINITIONS].consensus().members(),
+            lease: &self.definitions_lease,
+            now,
+        });
+    }
 
     /// Responds to another node's fetch of the unlogged rows, or to its lease renewal. `known` is
     /// that node's version of the definitions.
     fn respond_to_request(&mut self, from: NodeId, stamp: u64, known: Version, now: Instant) {
-        let version = self.rows[LOCAL_ROWS].machine().version();
+        let version = self.shards.rows[LOCAL_ROWS].machine().version();
         if leases::sent_at(stamp).is_none() {
             self.row_sync.urgent_version = version;
             self.definitions_lease.note_catch_up(from, now);
@@ -468,7 +471,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             nodes: Vec::new(),
         };
         let keepalive = self.keepalive();
-        let mail = &mut self.store.mail;
+        let mail = &mut self.shards.store.mail;
         mail.send(from, ShardId::LOCAL_DEFINITIONS, &response);
         // A keepalive follows the response, so that the requester's round trip bounds the delay of
         // its clock reading.
@@ -476,17 +479,18 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     }
 
     /// Starts to send this node's unlogged rows to a node, beginning with a snapshot.
-    pub(super) fn start_row_feed(&mut self, node: NodeId, now: Instant) {
+    pub(crate) fn start_row_feed(&mut self, node: NodeId, now: Instant) {
         self.row_sync
-            .start_feed(node, self.rows[LOCAL_ROWS].machine(), now);
+            .start_feed(node, self.shards.rows[LOCAL_ROWS].machine(), now);
         let keepalive = self.keepalive();
-        self.store
+        self.shards
+            .store
             .mail
             .send(node, ShardId::LOCAL_DEFINITIONS, &keepalive);
     }
 
     /// Sends this node's unlogged rows again under a new incarnation, after it was fenced.
-    pub(super) fn begin_incarnation(&mut self, incarnation: Incarnation, now: Instant) {
+    pub(crate) fn begin_incarnation(&mut self, incarnation: Incarnation, now: Instant) {
         let nodes: Vec<_> = self.row_sync.peers.keys().copied().collect();
         self.row_sync.incarnation = incarnation.max(self.row_sync.incarnation);
         for node in nodes {

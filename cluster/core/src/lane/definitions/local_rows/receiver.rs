@@ -232,7 +232,7 @@ impl RowReceiver {
 mod tests {
     use super::*;
     use crate::ids::Instant;
-    use crate::lane::local_rows::sender::RowSender;
+    use crate::lane::definitions::local_rows::sender::RowSender;
     use crate::rows::{RowKey, Rows, Transaction, Write};
 
     const NODE: NodeId = NodeId(3);

@@ -2,20 +2,21 @@
 //!
 //! A full disk is treated like a stopped node:
 //! - a shard accepts publishes while its leader and a majority of its voters have space. Otherwise
-//!   the shard is *blocked*, and publishes wait at their nodes ([`super::admission`]);
+//!   the shard is *blocked*, and publishes wait at their nodes ([`crate::lane::admission`]);
 //! - a leader sends no messages to a full follower unless it needs that follower for a majority.
 //!   The follower is *paused*: it keeps its reserve, votes, and catches up later.
 
 use std::collections::BTreeSet;
 
-use super::peers::Peers;
-use super::store::SharedResources;
-use super::{DEFINITIONS, DiskStatus, Lane, queue_at};
-use crate::consensus::Consensus;
+use super::Admission;
+use super::space::Space;
 use crate::ids::{Instant, ReplicaId, ShardId};
+use crate::lane::peers::Peers;
+use crate::lane::rebuild::Rebuild;
+use crate::lane::store::SharedResources;
+use crate::lane::{DiskStatus, Lane};
 use crate::log::ReserveUse;
 use crate::machine::Machine;
-use crate::members;
 use crate::peer_message::{DiskReport, PeerMessage};
 
 /// How often an unchanged report is repeated, because messages between nodes can be lost.
@@ -27,21 +28,21 @@ const SLOW_FACTOR: u64 = 4;
 
 /// This node's disk, as it was last reported to the other nodes.
 #[derive(Debug, Default)]
-pub(super) struct Disks {
+pub(crate) struct Disks {
     own: DiskReport,
     report_at: Instant,
     /// A peer's disk has filled up or has space again, so the disks are reviewed without waiting
     /// for the next tick.
-    pub(super) is_outdated: bool,
+    pub(crate) is_outdated: bool,
 }
 
 impl Disks {
-    pub(super) fn is_own_slow(&self) -> bool {
+    pub(crate) fn is_own_slow(&self) -> bool {
         self.own.is_slow
     }
 
     /// Sends the report to all nodes at the next tick.
-    pub(super) fn report_again(&mut self) {
+    pub(crate) fn report_again(&mut self) {
         self.report_at = Instant(0);
     }
 
@@ -58,85 +59,66 @@ impl Disks {
 }
 
 impl<M: Machine, T: Copy> Lane<M, T> {
-    pub(super) fn cluster_version(&self) -> u32 {
-        members::version_in(self.rows[DEFINITIONS].machine())
-    }
-
     /// A driver calls this before each step, so that a busy lane is not mistaken for a slow disk.
-    pub fn set_write_times(&mut self, times: super::WriteTimes) {
-        self.store.log.set_write_times(times);
+    pub fn set_write_times(&mut self, times: crate::lane::WriteTimes) {
+        self.shards.store.log.set_write_times(times);
     }
 
     #[must_use]
     pub fn disk_status(&self) -> DiskStatus {
         DiskStatus {
-            free_bytes: self.store.log.space_with_recycled(),
-            live_bytes: self.store.log.status().live_bytes,
+            free_bytes: self.shards.store.log.space_with_recycled(),
+            live_bytes: self.shards.store.log.status().live_bytes,
             sync_micros: self.disks.own.sync_micros,
             is_slow: self.disks.own.is_slow,
         }
     }
 
     /// Passes a measurement of the free space to the log.
-    pub(super) fn set_free_disk(&mut self, bytes: u64) {
-        let rows = self.rows.iter().map(|it| (it.shard(), it.applied().0));
-        let queues = self.queues.iter().map(|it| (it.shard(), it.applied().0));
-        self.store.log.note_applied(rows.chain(queues));
-        self.estimate_checkpoints();
-        self.review_deferred();
-        self.store.log.set_free_disk(bytes);
+    pub(crate) fn set_free_disk(&mut self, bytes: u64) {
+        let rows = self
+            .shards
+            .rows
+            .iter()
+            .map(|it| (it.shard(), it.applied().0));
+        let queues = self
+            .shards
+            .queues
+            .iter()
+            .map(|it| (it.shard(), it.applied().0));
+        self.shards.store.log.note_applied(rows.chain(queues));
+        self.shards.estimate_checkpoints();
+        Rebuild::of(self).review_deferred();
+        self.shards.store.log.set_free_disk(bytes);
     }
+}
 
-    /// Updates the disk space that the log reserves for the next checkpoints.
-    pub(super) fn estimate_checkpoints(&mut self) {
-        let logged = self.queues.iter().filter(|it| !it.shard().is_unlogged());
-        let inline = logged.map(|it| (it.shard(), it.machine().inline_bytes()));
-        self.store.log.estimate_checkpoints(inline);
-    }
-
-    /// Whether a voter is connected and stores the entries that it is sent.
-    pub(super) fn is_current(&self, consensus: &Consensus, voter: ReplicaId) -> bool {
-        voter == consensus.replica()
-            || (self.peers.is_connected(voter.node()) && consensus.keeps_up(voter))
-    }
-
-    /// Whether the other voters of a queue shard are a majority with disk space.
-    pub(super) fn others_suffice(&self, shard: ShardId) -> bool {
-        let Some(at) = queue_at(shard, &self.options) else {
-            return false;
-        };
-        let members = self.queues[at].consensus().members();
-        let has_space = |it: ReplicaId| {
-            self.peers.is_connected(it.node()) && !self.peers.has_full_disk(it.node())
-        };
-        !members.votes(self.queues[at].id()) || members.is_quorum(has_space)
-    }
-
+impl<M: Machine, T: Copy> Admission<'_, M, T> {
     /// Reacts to a disk that has just filled up or has space again.
-    pub(super) fn review_disks_if_changed(&mut self, now: Instant) {
-        let has_capacity = self.store.log.space_for_publishes().is_some();
+    pub(crate) fn review_disks_if_changed(&mut self, now: Instant) {
+        let has_capacity = self.shards.store.log.space_for_publishes().is_some();
         if self.disks.is_outdated || has_capacity != self.disks.own.free_bytes.is_some() {
             self.review_disks(now);
         }
     }
 
     /// Decides which shards are blocked and which followers are paused, and reports to the others.
-    pub(super) fn review_disks(&mut self, now: Instant) {
+    pub(crate) fn review_disks(&mut self, now: Instant) {
         self.disks.is_outdated = false;
-        let is_full = self.store.log.space_for_publishes().is_none();
+        let is_full = self.shards.store.log.space_for_publishes().is_none();
         if is_full {
             self.peers.note_own_full_disk();
         }
         let (mut blocked, mut paused) = (BTreeSet::new(), BTreeSet::new());
         let affected = if is_full || self.peers.any_disk_is_full() {
-            &self.queues[1..]
+            &self.shards.queues[1..]
         } else {
             &[]
         };
         for replica in affected.iter().filter(|it| it.is_here()) {
             let (shard, consensus) = (replica.shard(), replica.consensus());
             let members = consensus.members();
-            let is_current = |it| self.is_current(consensus, it);
+            let is_current = |it| Space::new(self.shards, self.peers).is_current(consensus, it);
             let lacks_space = |it: ReplicaId| self.peers.has_full_disk(it.node());
             let full = || members.all().filter(|it| lacks_space(*it));
             let has_spare = members.is_quorum(|it| is_current(it) && !lacks_space(it));
@@ -149,8 +131,8 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             };
             paused.extend(full().filter(is_spare).map(|it| (shard, it.node())));
         }
-        (self.store.blocked, self.store.paused) = (blocked, paused);
-        self.disks.report(&mut self.store, &self.peers, now);
+        (self.shards.store.blocked, self.shards.store.paused) = (blocked, paused);
+        self.disks.report(&mut self.shards.store, &self.peers, now);
     }
 }
 

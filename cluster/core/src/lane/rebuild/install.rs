@@ -19,10 +19,13 @@ use self::job::{FetchLimits, Install, Phase, Verdict};
 use self::offers::{Offered, Offers};
 use self::schedule::{History, Load};
 use self::staging::Staging;
-use super::{CatchUp, DEFINITIONS, Lane, queue_at, rows_at};
+use super::Rebuild;
 use crate::consensus::Members;
 use crate::ids::{Index, Instant, NodeId, Now, ReplicaId, ShardId, Term};
 use crate::inbox::Outputs;
+use crate::lane::admission::space::Space;
+use crate::lane::shards::Shards;
+use crate::lane::{CatchUp, DEFINITIONS, queue_at, rows_at};
 use crate::log::Relocation;
 use crate::machine::Machine;
 use crate::peer_message::{PeerMessage, Transfer, TransferKind};
@@ -32,7 +35,7 @@ use crate::rows::Rows;
 const DEFERRED_MILLIS: u64 = 3_000;
 
 /// This node's replicas that catch up from a checkpoint, or wait to do so.
-pub(super) struct Installs<M> {
+pub(crate) struct Installs<M> {
     active: BTreeMap<ShardId, Installing<M>>,
     offers: Offers,
     deferred: BTreeMap<ShardId, Deferred>,
@@ -78,29 +81,29 @@ impl<M> Default for Installs<M> {
 }
 
 impl<M> Installs<M> {
-    pub(super) fn is_active(&self, shard: ShardId) -> bool {
+    pub(crate) fn is_active(&self, shard: ShardId) -> bool {
         self.active.contains_key(&shard)
     }
 
     /// Whether a checkpoint of shard 0 is being passed to the driver, which needs further steps.
-    pub(super) fn is_staging(&self) -> bool {
+    pub(crate) fn is_staging(&self) -> bool {
         self.staging.is_some()
     }
 
     /// Whether the shard's replica installs a checkpoint, or waits for its turn or for disk space.
-    pub(super) fn is_behind(&self, shard: ShardId) -> bool {
+    pub(crate) fn is_behind(&self, shard: ShardId) -> bool {
         self.is_active(shard) || self.offers.has(shard) || self.deferred.contains_key(&shard)
     }
 
     /// Stops waiting for disk space for the shard.
-    pub(super) fn forget_deferred(&mut self, shard: ShardId) {
+    pub(crate) fn forget_deferred(&mut self, shard: ShardId) {
         self.deferred.remove(&shard);
     }
 }
 
-impl<M: Machine, T: Copy> Lane<M, T> {
+impl<M: Machine, T: Copy> Rebuild<'_, M, T> {
     /// Handles a sender's offer, or its response to a request.
-    pub(super) fn receive_from_sender(
+    pub(crate) fn receive_from_sender(
         &mut self,
         from: NodeId,
         shard: ShardId,
@@ -128,8 +131,8 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         if source.from != from {
             return;
         }
-        let share = self.options.transfer_bytes_per_second / count;
-        let log = &mut self.store.log;
+        let share = self.shards.options.transfer_bytes_per_second / count;
+        let log = &mut self.shards.store.log;
         if let Err(malformed) =
             on_install!(installing, it => it.handle_transfer(transfer, share, log, now))
         {
@@ -143,18 +146,15 @@ impl<M: Machine, T: Copy> Lane<M, T> {
 
     fn reply(&mut self, offer: &Offered, about: TransferKind) {
         let message = PeerMessage::Transfer(offer.reply(about));
-        self.store.mail.send(offer.from, offer.shard, &message);
-    }
-
-    fn install_load(&self) -> Load {
-        let installs = self.installs.active.values();
-        let missing = installs.map(|it| on_install!(it, it => it.missing_bytes()));
-        Load::new(missing, self.options.limits.large_install_bytes)
+        self.shards
+            .store
+            .mail
+            .send(offer.from, offer.shard, &message);
     }
 
     fn handle_offer(&mut self, offer: &Offered) {
         let shard = offer.shard;
-        let position = with_replica!(self, shard, it => it.position());
+        let position = with_replica!(self.shards, shard, it => it.position());
         let Some((id, applied, members)) = position else {
             return;
         };
@@ -182,12 +182,16 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let active = &mut self.installs.active;
         let superseded = active.extract_if(.., |_, it| !on_install!(it, it => it.survives(offer)));
         for (_, installing) in superseded {
-            on_install!(installing, it => it.abandon(&mut self.store.log));
+            on_install!(installing, it => it.abandon(&mut self.shards.store.log));
         }
         if self.installs.is_active(shard) {
             return;
         }
-        if self.installs.history.may_start(offer, self.install_load()) {
+        if self
+            .installs
+            .history
+            .may_start(offer, self.installs.install_load(self.shards))
+        {
             self.begin_install(offer);
         } else {
             self.installs.offers.keep(*offer);
@@ -195,12 +199,15 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     }
 
     fn begin_install(&mut self, offer: &Offered) {
-        let (previous, log) = (self.installs.history.follows_up(offer), &self.store.log);
+        let (previous, log) = (
+            self.installs.history.follows_up(offer),
+            &self.shards.store.log,
+        );
         let installing = if offer.shard == ShardId::DEFINITIONS {
-            let blank = self.rows[DEFINITIONS].blank_state();
+            let blank = self.shards.rows[DEFINITIONS].blank_state();
             Installing::Rows(Install::new(offer, blank, previous, log))
-        } else if let Some(at) = queue_at(offer.shard, &self.options) {
-            let blank = self.queues[at].blank_state();
+        } else if let Some(at) = queue_at(offer.shard, &self.shards.options) {
+            let blank = self.shards.queues[at].blank_state();
             Installing::Queues(Install::new(offer, blank, previous, log))
         } else {
             return;
@@ -223,12 +230,12 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             number: 0,
             kind: TransferKind::Installed { term, members },
         };
-        let mail = &mut self.store.mail;
+        let mail = &mut self.shards.store.mail;
         mail.send(to, shard, &PeerMessage::Transfer(transfer));
     }
 
     /// Starts the next install if one may start, and continues all that are in progress.
-    pub(super) fn continue_installs(&mut self, now: Now, outputs: &mut Outputs<M::Effect, T>) {
+    pub(crate) fn continue_installs(&mut self, now: Now, outputs: &mut Outputs<M::Effect, T>) {
         self.discard_abandoned_staging(outputs);
         if self.installs.active.is_empty() && self.installs.offers.is_empty() {
             return;
@@ -243,27 +250,34 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     }
 
     fn next_offer(&mut self, now: Instant) -> Option<Offered> {
-        let (load, history) = (self.install_load(), &self.installs.history);
+        let (load, history) = (
+            self.installs.install_load(self.shards),
+            &self.installs.history,
+        );
         let offers = &mut self.installs.offers;
         offers.next(now, |it| history.may_start(it, load))
     }
 
     fn continue_install(&mut self, shard: ShardId, now: Now, outputs: &mut Outputs<M::Effect, T>) {
         let limits = FetchLimits {
-            may_use_reserve: shard.is_rows() || !self.others_suffice(shard),
-            bytes_max: self.install_load().overtaking_bytes_max(),
+            may_use_reserve: shard.is_rows()
+                || !Space::new(self.shards, self.peers).others_suffice(shard),
+            bytes_max: self
+                .installs
+                .install_load(self.shards)
+                .overtaking_bytes_max(),
         };
-        let log = &mut self.store.log;
+        let log = &mut self.shards.store.log;
         let Some(installing) = self.installs.active.get_mut(&shard) else {
             return;
         };
         let source = on_install!(&installing, it => it.source);
-        let verdict = match (&mut *installing, queue_at(shard, &self.options)) {
+        let verdict = match (&mut *installing, queue_at(shard, &self.shards.options)) {
             (Installing::Queues(it), Some(at)) => {
-                it.step(&mut self.queues[at], log, limits, now.mono)
+                it.step(&mut self.shards.queues[at], log, limits, now.mono)
             }
             (Installing::Rows(it), _) => {
-                it.step(&mut self.rows[DEFINITIONS], log, limits, now.mono)
+                it.step(&mut self.shards.rows[DEFINITIONS], log, limits, now.mono)
             }
             _ => return,
         };
@@ -299,17 +313,17 @@ impl<M: Machine, T: Copy> Lane<M, T> {
 
     /// Forgets deferred installs that are no longer needed. While any remain, the log frees all the
     /// space that it can.
-    pub(super) fn review_deferred(&mut self) {
+    pub(crate) fn review_deferred(&mut self) {
         let all = &mut self.installs.deferred;
         all.retain(|shard, deferred| {
-            let replica = queue_at(*shard, &self.options).map(|at| &self.queues[at]);
+            let replica = queue_at(*shard, &self.shards.options).map(|at| &self.shards.queues[at]);
             replica.is_some_and(|it| it.id() == deferred.replica && it.applied().0 < deferred.index)
         });
-        self.store.log.set_space_wanted(!all.is_empty());
+        self.shards.store.log.set_space_wanted(!all.is_empty());
     }
 
     /// Keeps the new state's references valid while compaction moves the old state's bodies.
-    pub(super) fn relocate_installing(&mut self, relocation: &Relocation) {
+    pub(crate) fn relocate_installing(&mut self, relocation: &Relocation) {
         if let Some(Installing::Queues(it)) = self.installs.active.get_mut(&relocation.shard)
             && !it.relocate(relocation)
         {
@@ -317,9 +331,81 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         }
     }
 
-    pub(super) fn install_progress(&self, shard: ShardId) -> Option<CatchUp> {
-        let deferred = self.installs.deferred.get(&shard);
-        if let Some(installing) = self.installs.active.get(&shard) {
+    /// Gives the complete new state to the replica. For shard 0, that can take several calls.
+    fn replace_state(&mut self, shard: ShardId, now: Now, outputs: &mut Outputs<M::Effect, T>) {
+        let (options, log) = (&self.shards.options, &mut self.shards.store.log);
+        match self.installs.active.get_mut(&shard) {
+            Some(Installing::Queues(it)) => {
+                self.installs
+                    .history
+                    .completed(&it.source, it.began, now.mono);
+                if let Some(at) = queue_at(shard, options) {
+                    it.replace(&mut self.shards.queues[at], log, now, &mut outputs.outcomes);
+                }
+            }
+            Some(Installing::Rows(_)) => self.stage_definitions(now, outputs),
+            None => {}
+        }
+    }
+
+    /// Begins the checkpoint that makes an installed state durable.
+    fn save_installed(&mut self, shard: ShardId) {
+        let Some(installing) = self.installs.active.get_mut(&shard) else {
+            return;
+        };
+        if let Phase::Saving { begun } = on_install!(installing, it => &mut it.phase)
+            && !*begun
+            && self.shards.store.log.takes_checkpoint()
+        {
+            *begun = true;
+            self.shards.checkpoint(shard);
+        }
+    }
+
+    /// Handles the end of a checkpoint. `saved` is its index, or `None` if it failed.
+    pub(crate) fn installed_is_saved(&mut self, shard: ShardId, saved: Option<Index>) {
+        let Some(installing) = self.installs.active.get_mut(&shard) else {
+            return;
+        };
+        let (from, replica) = on_install!(installing, it => {
+            let Phase::Saving { begun } = &mut it.phase else {
+                return;
+            };
+            if saved.is_none_or(|index| index < it.index) {
+                *begun = false;
+                return;
+            }
+            (it.source.from, it.source.replica)
+        });
+        self.installs.active.remove(&shard);
+        let position = with_replica!(self.shards, shard, it => {
+            it.installed_is_saved();
+            it.position()
+        });
+        if let Some((_, applied, members)) = position {
+            self.report_installed(shard, from, replica, applied, members);
+        }
+    }
+
+    /// Abandons the shard's install, if any. The replica keeps its state, and the sender will
+    /// repeat its offer.
+    pub(crate) fn abandon_install(&mut self, shard: ShardId) {
+        if let Some(installing) = self.installs.active.remove(&shard) {
+            on_install!(installing, it => it.abandon(&mut self.shards.store.log));
+        }
+    }
+}
+
+impl<M: Machine> Installs<M> {
+    fn install_load<T: Copy>(&self, shards: &Shards<M, T>) -> Load {
+        let installs = self.active.values();
+        let missing = installs.map(|it| on_install!(it, it => it.missing_bytes()));
+        Load::new(missing, shards.options.limits.large_install_bytes)
+    }
+
+    pub(crate) fn install_progress(&self, shard: ShardId) -> Option<CatchUp> {
+        let deferred = self.deferred.get(&shard);
+        if let Some(installing) = self.active.get(&shard) {
             let (phase, progress) = on_install!(installing, it => (&it.phase, it.progress()));
             // A retried install is reported as waiting until it knows that the bodies fit on the
             // disk.
@@ -335,77 +421,13 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         })
     }
 
-    /// Gives the complete new state to the replica. For shard 0, that can take several calls.
-    fn replace_state(&mut self, shard: ShardId, now: Now, outputs: &mut Outputs<M::Effect, T>) {
-        let (options, log) = (&self.options, &mut self.store.log);
-        match self.installs.active.get_mut(&shard) {
-            Some(Installing::Queues(it)) => {
-                self.installs
-                    .history
-                    .completed(&it.source, it.began, now.mono);
-                if let Some(at) = queue_at(shard, options) {
-                    it.replace(&mut self.queues[at], log, now, &mut outputs.outcomes);
-                }
-            }
-            Some(Installing::Rows(_)) => self.stage_definitions(now, outputs),
-            None => {}
-        }
-    }
-
-    /// Begins the checkpoint that makes an installed state durable.
-    fn save_installed(&mut self, shard: ShardId) {
-        let Some(installing) = self.installs.active.get_mut(&shard) else {
-            return;
-        };
-        if let Phase::Saving { begun } = on_install!(installing, it => &mut it.phase)
-            && !*begun
-            && self.store.log.takes_checkpoint()
-        {
-            *begun = true;
-            self.checkpoint(shard);
-        }
-    }
-
-    /// Handles the end of a checkpoint. `saved` is its index, or `None` if it failed.
-    pub(super) fn installed_is_saved(&mut self, shard: ShardId, saved: Option<Index>) {
-        let Some(installing) = self.installs.active.get_mut(&shard) else {
-            return;
-        };
-        let (from, replica) = on_install!(installing, it => {
-            let Phase::Saving { begun } = &mut it.phase else {
-                return;
-            };
-            if saved.is_none_or(|index| index < it.index) {
-                *begun = false;
-                return;
-            }
-            (it.source.from, it.source.replica)
-        });
-        self.installs.active.remove(&shard);
-        let position = with_replica!(self, shard, it => {
-            it.installed_is_saved();
-            it.position()
-        });
-        if let Some((_, applied, members)) = position {
-            self.report_installed(shard, from, replica, applied, members);
-        }
-    }
-
-    /// Abandons the shard's install, if any. The replica keeps its state, and the sender will
-    /// repeat its offer.
-    pub(super) fn abandon_install(&mut self, shard: ShardId) {
-        if let Some(installing) = self.installs.active.remove(&shard) {
-            on_install!(installing, it => it.abandon(&mut self.store.log));
-        }
-    }
-
     /// When an install needs a step, or a waiting one can start.
-    pub(super) fn install_deadline(&self) -> Option<Instant> {
-        let (installs, log) = (&self.installs, &self.store.log);
+    pub(crate) fn install_deadline<T: Copy>(&self, shards: &Shards<M, T>) -> Option<Instant> {
+        let (installs, log) = (self, &shards.store.log);
         if installs.active.is_empty() && installs.offers.is_empty() {
             return None;
         }
-        let load = self.install_load();
+        let load = self.install_load(shards);
         let offer = installs
             .offers
             .since(|it| installs.history.may_start(it, load));

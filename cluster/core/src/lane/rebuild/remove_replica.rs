@@ -9,10 +9,11 @@
 
 use std::collections::BTreeMap;
 
-use super::background::HEAD_PART;
-use super::{DEFINITIONS, Error, Lane, queue_at, rows_at};
+use super::Rebuild;
 use crate::consensus::{DurableState, Members};
 use crate::ids::{BodyLocation, Index, ReplicaId, ShardId, Term};
+use crate::lane::background::HEAD_PART;
+use crate::lane::{DEFINITIONS, Error, queue_at, rows_at};
 use crate::log::Log;
 use crate::machine::{Bodies, LiveRef, Machine, Visitor};
 use crate::replica::{Replica, State};
@@ -20,7 +21,7 @@ use crate::rows::Rows;
 
 /// The removals that are in progress on this node.
 #[derive(Default)]
-pub(super) struct ReplicaRemovals {
+pub(crate) struct ReplicaRemovals {
     active: BTreeMap<ShardId, ReplicaRemoval>,
     /// The definitions of removed replicas. The driver still uses them until the next replica has
     /// installed a checkpoint.
@@ -42,22 +43,22 @@ struct HeldBodies {
 
 impl ReplicaRemovals {
     /// The shard's replica that is being removed.
-    pub(super) fn replica(&self, shard: ShardId) -> Option<ReplicaId> {
+    pub(crate) fn replica(&self, shard: ShardId) -> Option<ReplicaId> {
         self.active.get(&shard).map(|it| it.replica)
     }
 
     /// The definitions of removed replicas, from which the driver's next changes must start.
-    pub(super) fn definitions(&self) -> &Rows {
+    pub(crate) fn definitions(&self) -> &Rows {
         &self.definitions
     }
 
     /// Drops the definitions of removed replicas, because the driver has newer ones.
-    pub(super) fn forget_definitions(&mut self) {
+    pub(crate) fn forget_definitions(&mut self) {
         self.definitions = Rows::default();
     }
 
     /// Returns true if the shard has a removal in progress. `replica` is then added after it.
-    pub(super) fn defer_addition(&mut self, shard: ShardId, replica: ReplicaId) -> bool {
+    pub(crate) fn defer_addition(&mut self, shard: ShardId, replica: ReplicaId) -> bool {
         let Some(removal) = self.active.get_mut(&shard) else {
             return false;
         };
@@ -68,9 +69,9 @@ impl ReplicaRemovals {
     }
 }
 
-impl<M: Machine, T: Copy> Lane<M, T> {
-    pub(super) fn remove_replica(&mut self, shard: ShardId, replica: ReplicaId) {
-        let here = with_replica!(self, shard, it => it.id());
+impl<M: Machine, T: Copy> Rebuild<'_, M, T> {
+    pub(crate) fn remove_replica(&mut self, shard: ShardId, replica: ReplicaId) {
+        let here = with_replica!(self.shards, shard, it => it.id());
         if here == Some(replica) && replica != ReplicaId(0) && !shard.is_unlogged() {
             self.removals
                 .active
@@ -85,16 +86,16 @@ impl<M: Machine, T: Copy> Lane<M, T> {
 
     /// Replaces this node's replica of shard 0 if the leader addresses a later one. The rows also
     /// record the removal, but only members receive them.
-    pub(super) fn replace_superseded_definitions(&mut self, replica: ReplicaId) {
-        let (shard, here) = (ShardId::DEFINITIONS, self.rows[DEFINITIONS].id());
-        if self.rows[DEFINITIONS].is_succeeded_by(replica) {
+    pub(crate) fn replace_superseded_definitions(&mut self, replica: ReplicaId) {
+        let (shard, here) = (ShardId::DEFINITIONS, self.shards.rows[DEFINITIONS].id());
+        if self.shards.rows[DEFINITIONS].is_succeeded_by(replica) {
             self.remove_replica(shard, here);
             // If Raft refuses, the leader's next message causes another attempt.
             let _ = self.add_replica(shard, replica);
         }
     }
 
-    pub(super) fn continue_replica_removals(&mut self) {
+    pub(crate) fn continue_replica_removals(&mut self) {
         if self.removals.active.is_empty() {
             return;
         }
@@ -115,23 +116,23 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             return;
         }
         self.abandon_install(shard);
-        let busy = self.transfers.is_active(shard) || self.store.awaits(shard);
-        let rows =
-            (shard == ShardId::DEFINITIONS).then(|| self.rows[DEFINITIONS].machine().clone());
-        let log = &mut self.store.log;
-        let held = with_replica!(self, shard, it => detach(it, busy, log)).flatten();
+        let busy = self.transfers.is_active(shard) || self.shards.store.awaits(shard);
+        let rows = (shard == ShardId::DEFINITIONS)
+            .then(|| self.shards.rows[DEFINITIONS].machine().clone());
+        let log = &mut self.shards.store.log;
+        let held = with_replica!(self.shards, shard, it => detach(it, busy, log)).flatten();
         if let Some(rows) = rows.filter(|_| held.is_some()) {
             self.removals.definitions.merge(&rows);
         }
         if let (Some(held), Some(removal)) = (held, self.removals.active.get_mut(&shard)) {
             removal.held = Some(held);
-            self.dirty.insert(shard);
+            self.shards.dirty.insert(shard);
         }
     }
 
     /// Begins the checkpoint that records the removal.
     fn save_removal(&mut self, shard: ShardId) {
-        let idle = self.store.log.takes_small_checkpoint();
+        let idle = self.shards.store.log.takes_small_checkpoint();
         let Some(removal) = self.removals.active.get_mut(&shard) else {
             return;
         };
@@ -141,15 +142,15 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             return;
         };
         held.begun = true;
-        let log = &mut self.store.log;
-        with_replica!(self, shard, it => begin_checkpoint(it, replica, log));
+        let log = &mut self.shards.store.log;
+        with_replica!(self.shards, shard, it => begin_checkpoint(it, replica, log));
     }
 
     /// Completes a removal if its checkpoint was `saved`. Otherwise the checkpoint is tried again.
     ///
     /// # Errors
     /// Fails if Raft cannot start the shard's next replica.
-    pub(super) fn removal_checkpoint_ended(
+    pub(crate) fn removal_checkpoint_ended(
         &mut self,
         shard: ShardId,
         saved: bool,
@@ -166,11 +167,11 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             return Ok(());
         };
         if let Some(held) = removal.held {
-            let mut bodies = self.store.log.bodies(shard);
+            let mut bodies = self.shards.store.log.bodies(shard);
             for (place, len) in held.refs {
                 bodies.release(place, len);
             }
-            self.store.log.finish_removal(shard);
+            self.shards.store.log.finish_removal(shard);
         }
         match removal.successor {
             Some(next) => self.add_replica(shard, next),

@@ -1,4 +1,4 @@
-//! Holds this node's publishes while their shard has no disk space ([`super::admission`]).
+//! Holds this node's publishes while their shard has no disk space ([`crate::lane::admission`]).
 //!
 //! Invariant: the batches of each shard leave in their order of arrival.
 
@@ -14,7 +14,7 @@ const BLOCK_AFTER_MILLIS: u64 = 2_000;
 const BLOCK_AT_ONE_IN: usize = 16;
 
 /// The batches that wait for disk space, before they are numbered.
-pub(super) struct HeldPublishes<T> {
+pub(crate) struct HeldPublishes<T> {
     /// Each batch with its ticket and its time of arrival. No list is empty.
     batches: BTreeMap<ShardId, VecDeque<(Batch, T, Instant)>>,
     bytes: usize,
@@ -23,7 +23,7 @@ pub(super) struct HeldPublishes<T> {
 }
 
 impl<T> HeldPublishes<T> {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             batches: BTreeMap::new(),
             bytes: 0,
@@ -31,26 +31,26 @@ impl<T> HeldPublishes<T> {
         }
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.batches.is_empty() && self.broadcasts.is_empty()
     }
 
     /// Whether a new batch for the shard must wait behind others.
-    pub(super) fn has(&self, shard: ShardId) -> bool {
+    pub(crate) fn has(&self, shard: ShardId) -> bool {
         self.batches.contains_key(&shard)
     }
 
-    pub(super) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    pub(super) fn push(&mut self, shard: ShardId, batch: Batch, ticket: T, now: Instant) {
+    pub(crate) fn push(&mut self, shard: ShardId, batch: Batch, ticket: T, now: Instant) {
         self.bytes += batch.full_len();
         let batches = self.batches.entry(shard).or_default();
         batches.push_back((batch, ticket, now));
     }
 
-    pub(super) fn pop(&mut self, shard: ShardId) -> Option<(Batch, T)> {
+    pub(crate) fn pop(&mut self, shard: ShardId) -> Option<(Batch, T)> {
         let batches = self.batches.get_mut(&shard)?;
         let (batch, ticket, _) = batches.pop_front()?;
         if batches.is_empty() {
@@ -61,25 +61,25 @@ impl<T> HeldPublishes<T> {
     }
 
     /// The shards that have waiting batches.
-    pub(super) fn shards(&self) -> Vec<ShardId> {
+    pub(crate) fn shards(&self) -> Vec<ShardId> {
         self.batches.keys().copied().collect()
     }
 
-    pub(super) fn hold_broadcast(&mut self, shard: ShardId, now: Instant) {
+    pub(crate) fn hold_broadcast(&mut self, shard: ShardId, now: Instant) {
         self.broadcasts.entry(shard).or_insert(now);
     }
 
-    pub(super) fn release_broadcast(&mut self, shard: ShardId) {
+    pub(crate) fn release_broadcast(&mut self, shard: ShardId) {
         self.broadcasts.remove(&shard);
     }
 
     /// The shards that have a waiting broadcast.
-    pub(super) fn broadcast_shards(&self) -> Vec<ShardId> {
+    pub(crate) fn broadcast_shards(&self) -> Vec<ShardId> {
         self.broadcasts.keys().copied().collect()
     }
 
     /// Whether publishes have waited so long, or are so large, that publishers must be blocked.
-    pub(super) fn blocks_publishers(&self, bytes_limit: usize, now: Instant) -> bool {
+    pub(crate) fn blocks_publishers(&self, bytes_limit: usize, now: Instant) -> bool {
         let oldest = self.batches.values().filter_map(VecDeque::front);
         let mut oldest = oldest.map(|it| &it.2).chain(self.broadcasts.values());
         oldest.any(|since| since.plus_millis(BLOCK_AFTER_MILLIS) <= now)

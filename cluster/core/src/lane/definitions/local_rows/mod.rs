@@ -1,4 +1,4 @@
 //! Copies a node's unlogged rows to all other nodes.
 
-pub(super) mod receiver;
-pub(super) mod sender;
+pub(crate) mod receiver;
+pub(crate) mod sender;

@@ -13,19 +13,19 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use self::progress::Progress;
-use super::{Lane, queue_at, rows_at};
+use super::Rebuild;
 use crate::consensus::SnapshotOf;
 use crate::ids::{Index, Instant, NodeId, ReplicaId, SegmentId, ShardId};
+use crate::lane::{queue_at, rows_at};
 use crate::machine::{Bodies, LiveRef, Machine};
 use crate::peer_message::{BodyOf, PeerMessage, Transfer, TransferKind, compression};
-use crate::replica::Replica;
 
 /// A transfer ends after this time without a request from its receiver.
 const SILENCE_MILLIS_MAX: u64 = 5_000;
 /// An offer without a response is repeated after this time.
-pub(super) const OFFER_AGAIN_MILLIS: u64 = 500;
+pub(crate) const OFFER_AGAIN_MILLIS: u64 = 500;
 /// Bytes of the checkpoint's file per response.
-pub(super) const CHUNK_BYTES: u32 = 256 << 10;
+pub(crate) const CHUNK_BYTES: u32 = 256 << 10;
 /// The maximum number of bodies per request.
 const BODIES_MAX: usize = 4096;
 /// The pause before a replica without disk space is offered the next checkpoint. It grows with the
@@ -35,7 +35,7 @@ const RETRY_BYTES_PER_MILLI: u64 = 8 << 10;
 
 /// The checkpoints that this node sends to other nodes' replicas.
 #[derive(Default)]
-pub(super) struct Transfers {
+pub(crate) struct Transfers {
     active: BTreeMap<ShardId, Sending>,
     /// When nodes without disk space are next offered a shard's checkpoint.
     delays: BTreeMap<(ShardId, NodeId), Instant>,
@@ -44,24 +44,24 @@ pub(super) struct Transfers {
 }
 
 impl Transfers {
-    pub(super) fn is_active(&self, shard: ShardId) -> bool {
+    pub(crate) fn is_active(&self, shard: ShardId) -> bool {
         self.active.contains_key(&shard)
     }
 
     /// The receiver of the shard's transfer, and the time of its last request.
     #[cfg(test)]
-    pub(super) fn receiver(&self, shard: ShardId) -> Option<(ReplicaId, Instant)> {
+    pub(crate) fn receiver(&self, shard: ShardId) -> Option<(ReplicaId, Instant)> {
         self.active.get(&shard).map(|it| (it.to, it.requested_at))
     }
 
     /// Forgets that a node lacked disk space. It reports its space again when it reconnects.
-    pub(super) fn disconnected(&mut self, node: NodeId) {
+    pub(crate) fn disconnected(&mut self, node: NodeId) {
         self.delays.retain(|(_, to), _| *to != node);
     }
 
     /// When the next offer of any transfer is due.
     #[inline]
-    pub(super) fn deadline(&self) -> Option<Instant> {
+    pub(crate) fn deadline(&self) -> Option<Instant> {
         self.active.values().map(Sending::offers_at).min()
     }
 }
@@ -106,9 +106,9 @@ impl Sending {
     }
 }
 
-impl<M: Machine, T: Copy> Lane<M, T> {
+impl<M: Machine, T: Copy> Rebuild<'_, M, T> {
     /// Continues all transfers.
-    pub(super) fn send_transfers(&mut self, now: Instant) {
+    pub(crate) fn send_transfers(&mut self, now: Instant) {
         let running: Vec<ShardId> = self.transfers.active.keys().copied().collect();
         for shard in running {
             self.continue_transfer(shard, now);
@@ -116,7 +116,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     }
 
     /// Starts a transfer to a replica that the log cannot bring up to date.
-    pub(super) fn begin_transfer(&mut self, shard: ShardId, now: Instant) {
+    pub(crate) fn begin_transfer(&mut self, shard: ShardId, now: Instant) {
         if shard.is_unlogged() || self.transfers.is_active(shard) {
             return;
         }
@@ -131,10 +131,10 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         if is_full {
             self.delay_transfer(shard, to.node(), now);
         }
-        if let Some(consensus) = self.consensus(shard) {
+        if let Some(consensus) = self.shards.consensus(shard) {
             consensus.pin(Index(consensus.first_retained_index().0 - 1));
         }
-        self.store.log.hold_checkpoint(shard);
+        self.shards.store.log.hold_checkpoint(shard);
         self.transfers.active.insert(
             shard,
             Sending {
@@ -156,7 +156,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let (peers, delays) = (&self.peers, &self.transfers.delays);
         let may_pause = peers.any_disk_is_full() || !delays.is_empty();
         let (applied, consensus) =
-            with_replica!(self, shard, it => (it.applied().0, it.consensus_mut()))?;
+            with_replica!(self.shards, shard, it => (it.applied().0, it.consensus_mut()))?;
         let wants = consensus.take_snapshot_wants();
         if wants.is_empty() && !may_pause {
             return None;
@@ -183,6 +183,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
 
     fn delay_transfer(&mut self, shard: ShardId, to: NodeId, now: Instant) {
         let bytes = self
+            .shards
             .store
             .log
             .durable_checkpoint(shard)
@@ -193,9 +194,9 @@ impl<M: Machine, T: Copy> Lane<M, T> {
 
     fn continue_transfer(&mut self, shard: ShardId, now: Instant) {
         self.check_installed(shard);
-        let durable = self.store.log.durable_checkpoint(shard);
+        let durable = self.shards.store.log.durable_checkpoint(shard);
         let to = self.transfers.active.get(&shard).map(|sending| sending.to);
-        let (Some(to), Some(consensus)) = (to, self.consensus(shard)) else {
+        let (Some(to), Some(consensus)) = (to, self.shards.consensus(shard)) else {
             return;
         };
         // A receiver that has left the shard would keep sending requests, but never get entries.
@@ -205,7 +206,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let Some(sending) = self.transfers.active.get_mut(&shard) else {
             return;
         };
-        let kept_max = self.options.limits.transfer_entry_bytes;
+        let kept_max = self.shards.options.limits.transfer_entry_bytes;
         let kept_max = kept_max.max(4 * durable.map_or(0, |it| it.bytes));
         if kept_bytes > kept_max || !serves || sending.has_timed_out(now) {
             self.end_transfer(shard);
@@ -228,7 +229,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 }
                 None => {
                     sending.offered_at = Some(now);
-                    self.store.log.request_checkpoint(shard);
+                    self.shards.store.log.request_checkpoint(shard);
                     return;
                 }
             }
@@ -252,7 +253,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             };
             let to = sending.to;
             self.send_to_receiver(shard, to, index, offer);
-            if let Some(consensus) = self.consensus(shard) {
+            if let Some(consensus) = self.shards.consensus(shard) {
                 consensus.pin(index);
             }
         }
@@ -271,9 +272,9 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             return;
         };
         let (to, index) = (*to, *index);
-        let matched = self.consensus(shard).and_then(|it| it.matched(to));
+        let matched = self.shards.consensus(shard).and_then(|it| it.matched(to));
         if matched >= index {
-            if let Some(consensus) = self.consensus(shard) {
+            if let Some(consensus) = self.shards.consensus(shard) {
                 consensus.keep_for_catch_up();
             }
             self.end_transfer(shard);
@@ -282,8 +283,8 @@ impl<M: Machine, T: Copy> Lane<M, T> {
 
     fn end_transfer(&mut self, shard: ShardId) {
         self.transfers.active.remove(&shard);
-        self.store.log.release_checkpoint(shard);
-        if let Some(consensus) = self.consensus(shard) {
+        self.shards.store.log.release_checkpoint(shard);
+        if let Some(consensus) = self.shards.consensus(shard) {
             consensus.unpin();
         }
     }
@@ -295,7 +296,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         index: Index,
         kind: TransferKind,
     ) {
-        let durable = self.store.log.durable_checkpoint(shard);
+        let durable = self.shards.store.log.durable_checkpoint(shard);
         let transfer = Transfer {
             replica,
             index,
@@ -303,11 +304,14 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             kind,
         };
         let peer_message = PeerMessage::Transfer(transfer);
-        self.store.mail.send(replica.node(), shard, &peer_message);
+        self.shards
+            .store
+            .mail
+            .send(replica.node(), shard, &peer_message);
     }
 
     /// Handles a receiver's request, or its report of a completed install.
-    pub(super) fn receive_transfer_request(
+    pub(crate) fn receive_transfer_request(
         &mut self,
         from: NodeId,
         shard: ShardId,
@@ -341,17 +345,20 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         sending.requested_at = now;
         sending.progress.handle_request(&kind, now);
         sending.offered_at = Some(now);
-        let durable = self.store.log.durable_checkpoint(shard);
+        let durable = self.shards.store.log.durable_checkpoint(shard);
         let same = durable.is_some_and(|durable| durable.number == number);
         match kind {
             // The request is for an older checkpoint file, so the current one is offered.
             TransferKind::Pull { .. } if !same => sending.offered_at = None,
             // A request beyond the end means that the receiver found the file corrupt.
             TransferKind::Pull { offset } if durable.is_some_and(|it| it.bytes <= offset) => {
-                self.store.log.request_checkpoint(shard);
+                self.shards.store.log.request_checkpoint(shard);
             }
             TransferKind::Pull { offset } => {
-                self.store.log.read_checkpoint(shard, offset, CHUNK_BYTES);
+                self.shards
+                    .store
+                    .log
+                    .read_checkpoint(shard, offset, CHUNK_BYTES);
             }
             TransferKind::NoSpace => {
                 self.delay_transfer(shard, from, now);
@@ -384,7 +391,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         if !self.peers.has_full_disk(from) {
             self.transfers.delays.remove(&(shard, from));
         }
-        let Some(consensus) = self.consensus(shard) else {
+        let Some(consensus) = self.shards.consensus(shard) else {
             return;
         };
         if lacked_space {
@@ -419,7 +426,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     }
 
     /// Sends a chunk of the checkpoint that the disk has read.
-    pub(super) fn checkpoint_read(&mut self, shard: ShardId, offset: u64, bytes: Bytes) {
+    pub(crate) fn checkpoint_read(&mut self, shard: ShardId, offset: u64, bytes: Bytes) {
         if let Some(Sending {
             to,
             index: Some(index),
@@ -442,7 +449,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     }
 
     /// Responds to the pending request for bodies, once all of them are in memory.
-    pub(super) fn send_requested_bodies(&mut self, shard: ShardId) {
+    pub(crate) fn send_requested_bodies(&mut self, shard: ShardId) {
         let Some(sending) = self.transfers.active.get_mut(&shard) else {
             return;
         };
@@ -450,12 +457,12 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             return;
         };
         let to = sending.to;
-        let Some(at) = queue_at(shard, &self.options) else {
+        let Some(at) = queue_at(shard, &self.shards.options) else {
             return;
         };
-        let machine = self.queues[at].machine();
-        let mut view = self.store.log.bodies(shard);
-        let is_current = self.queues[at].serving_term().is_some();
+        let machine = self.shards.queues[at].machine();
+        let mut view = self.shards.store.log.bodies(shard);
+        let is_current = self.shards.queues[at].serving_term().is_some();
         if request.find(machine, &mut view, is_current) {
             if let Some(first) = request.wanted.first().copied() {
                 let bodies = request.found;
@@ -464,15 +471,6 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         } else if let Some(sending) = self.transfers.active.get_mut(&shard) {
             sending.request = Some(request);
         }
-    }
-
-    /// The Raft state of a shard's replica.
-    pub(super) fn consensus(&mut self, shard: ShardId) -> Option<&mut crate::consensus::Consensus> {
-        if let Some(at) = rows_at(shard) {
-            return Some(self.rows[at].consensus_mut());
-        }
-        let at = queue_at(shard, &self.options)?;
-        Some(Replica::consensus_mut(&mut self.queues[at]))
     }
 }
 

@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use super::Lane;
+use super::Definitions;
 use crate::ids::{Incarnation, Instant, NodeId, ShardId};
 use crate::inbox::Outputs;
 use crate::machine::Machine;
@@ -22,7 +22,7 @@ use crate::timing::STALENESS_MILLIS_MAX;
 const WAITING_MAX: usize = 1 << 16;
 
 /// The fetches that are in progress.
-pub(super) struct RowFetches<T> {
+pub(crate) struct RowFetches<T> {
     /// The stamp of the next request.
     stamp: u64,
     /// The nodes to which the next request goes.
@@ -41,7 +41,7 @@ struct Waiting<T> {
 }
 
 impl<T> RowFetches<T> {
-    pub(super) fn new(incarnation: Incarnation) -> Self {
+    pub(crate) fn new(incarnation: Incarnation) -> Self {
         Self {
             // The stamps differ from those of all earlier processes of this node.
             stamp: incarnation.0.wrapping_shl(40) | 1,
@@ -65,21 +65,21 @@ impl<T> RowFetches<T> {
         });
     }
 
-    pub(super) fn next_stamp(&self) -> u64 {
+    pub(crate) fn next_stamp(&self) -> u64 {
         self.stamp
     }
 
     /// Sends a request for a caller that tracks the response itself.
-    pub(super) fn request(&mut self, node: NodeId) {
+    pub(crate) fn request(&mut self, node: NodeId) {
         self.targets.insert(node);
     }
 
-    pub(super) fn deadline(&self) -> Option<Instant> {
+    pub(crate) fn deadline(&self) -> Option<Instant> {
         self.waiting.front().map(|waiting| waiting.until)
     }
 
     /// Handles a node's response, which has the version of its rows at the time of the request.
-    pub(super) fn receive_response(&mut self, from: NodeId, stamp: u64, version: Version) {
+    pub(crate) fn receive_response(&mut self, from: NodeId, stamp: u64, version: Version) {
         for waiting in &mut self.waiting {
             if waiting.node == from && waiting.stamp <= stamp {
                 waiting.version.get_or_insert(version);
@@ -88,13 +88,13 @@ impl<T> RowFetches<T> {
     }
 
     /// Repeats the requests that have no response yet.
-    pub(super) fn tick(&mut self) {
+    pub(crate) fn tick(&mut self) {
         let unanswered = self.waiting.iter().filter(|it| it.version.is_none());
         self.targets.extend(unanswered.map(|it| it.node));
     }
 
     /// Sends one request to each node for all fetches of this step.
-    pub(super) fn send_requests(&mut self, known: Version, mail: &mut Mail) {
+    pub(crate) fn send_requests(&mut self, known: Version, mail: &mut Mail) {
         if self.targets.is_empty() {
             return;
         }
@@ -108,7 +108,7 @@ impl<T> RowFetches<T> {
 
     /// Ends the fetches whose rows have arrived or that have timed out. `has` returns the local
     /// version of a node's rows, or `None` if that node is unreachable.
-    pub(super) fn release(
+    pub(crate) fn release(
         &mut self,
         now: Instant,
         has: impl Fn(NodeId) -> Option<Version>,
@@ -128,9 +128,9 @@ impl<T> RowFetches<T> {
     }
 }
 
-impl<M: Machine, T: Copy> Lane<M, T> {
+impl<M: Machine, T: Copy> Definitions<'_, M, T> {
     /// Starts to fetch the unlogged rows that the node has now.
-    pub(super) fn fetch_rows(
+    pub(crate) fn fetch_rows(
         &mut self,
         node: NodeId,
         ticket: T,
@@ -144,7 +144,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             outputs.caught_up.push((ticket, false));
             return;
         }
-        self.ticker.require_next();
+        self.shards.ticker.require_next();
         self.row_fetches.start(node, ticket, now);
     }
 }

@@ -12,6 +12,7 @@
 use super::{HeldResponse, LOCAL_ROUTES, Peer, Response, Routers, RowSync};
 use crate::ids::{NodeId, Now, ShardId};
 use crate::inbox::Outputs;
+use crate::lane::definitions::Definitions;
 use crate::lane::{DEFINITIONS, LOCAL_ROWS, Lane, rows_at};
 use crate::machine::Machine;
 use crate::rows::{Committed, Propagated, Version, WaitFor};
@@ -24,7 +25,7 @@ const WAIT_MILLIS_MAX: [u64; 3] = [LEASE_EXPIRY_WAIT_MILLIS, 2_500, 30_000];
 
 /// `at` is a position in `Lane::rows`, or [`LOCAL_ROUTES`].
 impl<T> RowSync<T> {
-    pub(in crate::lane) fn holds_responses(&self) -> bool {
+    pub(crate) fn holds_responses(&self) -> bool {
         // A shutdown does not wait for routes, because they end with this process.
         self.held[..LOCAL_ROUTES]
             .iter()
@@ -177,9 +178,9 @@ impl<T> RowSync<T> {
     }
 }
 
-impl<M: Machine, T: Copy> Lane<M, T> {
+impl<M: Machine, T: Copy> Definitions<'_, M, T> {
     /// Responds to transactions as soon as the other nodes have their changes.
-    pub(in crate::lane) fn respond_when_everywhere(
+    pub(crate) fn respond_when_everywhere(
         &mut self,
         at: usize,
         responses: Vec<Response<T>>,
@@ -190,18 +191,18 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             return;
         }
         // This step may also have removed a member, which keeps its lease for a while.
-        let consensus = self.rows[DEFINITIONS].consensus();
+        let consensus = self.shards.rows[DEFINITIONS].consensus();
         let members = consensus.members();
         self.definitions_lease
             .update_members(members, consensus.members_at(), now.mono);
         let routers = Routers {
-            me: self.options.node,
+            me: self.shards.options.node,
             members,
             lease: &self.definitions_lease,
             now: now.mono,
         };
         if at != DEFINITIONS {
-            self.row_sync.urgent_version = self.rows[LOCAL_ROWS].machine().version();
+            self.row_sync.urgent_version = self.shards.rows[LOCAL_ROWS].machine().version();
         }
         for response in responses {
             let out = &mut outputs.committed;
@@ -209,14 +210,8 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         }
     }
 
-    /// The changes that every routing node is known to have.
-    #[must_use]
-    pub fn propagated(&self) -> Propagated {
-        self.row_sync.propagated
-    }
-
     /// Responds to an empty transaction once the other nodes have the rows that this node has now.
-    pub(in crate::lane) fn await_applied_rows(
+    pub(crate) fn await_applied_rows(
         &mut self,
         shard: ShardId,
         wait: WaitFor<T>,
@@ -229,7 +224,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let Some(at) = rows_at(shard).filter(|_| self.lifecycle.is_running()) else {
             return outputs.committed.push((ticket, None));
         };
-        let version = self.rows[at].machine().version();
+        let version = self.shards.rows[at].machine().version();
         let response = Response {
             ticket,
             committed: Some(Committed::Yes { first: version }),
@@ -246,5 +241,13 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 self.row_fetches.request(node);
             }
         }
+    }
+}
+
+impl<M: Machine, T: Copy> Lane<M, T> {
+    /// The changes that every routing node is known to have.
+    #[must_use]
+    pub fn propagated(&self) -> Propagated {
+        self.row_sync.propagated
     }
 }

@@ -5,15 +5,16 @@
 //! - Before this node routes again, it has fetched each member's rows, or shard 0 has a [`RowGap`]
 //!   for that member. The report is in shard 0 so that it survives a crash of this node.
 //! - The wait for rows is bounded, but the wait for a report is not. Full disks do not prolong it,
-//!   because reports may use the whole reserve ([`super::admission`]).
+//!   because reports may use the whole reserve ([`crate::lane::admission`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::{DEFINITIONS, Lane};
+use super::Definitions;
 use crate::broken;
 use crate::ids::{Instant, NodeId, Now, ShardId};
+use crate::lane::DEFINITIONS;
 use crate::machine::Machine;
 use crate::members;
 use crate::rows::{Change, RowGap, Transaction, Version, WaitFor, Write};
@@ -29,7 +30,7 @@ const REPORT_MILLIS: u64 = 5_000;
 
 /// The fetches and reports that precede routing.
 #[derive(Debug, Default)]
-pub(super) struct RowCatchUp {
+pub(crate) struct RowCatchUp {
     /// The end of the definitions lease at the previous step.
     lease_until: Instant,
     /// When the lease was last regained, and the stamp of the first fetch after that.
@@ -43,11 +44,11 @@ pub(super) struct RowCatchUp {
 }
 
 impl RowCatchUp {
-    pub(super) fn blocks_routing(&self) -> bool {
+    pub(crate) fn blocks_routing(&self) -> bool {
         !self.awaited.is_empty() || (!self.unreported.is_empty() && !broken!("row_gap_not_awaited"))
     }
 
-    pub(super) fn receive_response(&mut self, from: NodeId, stamp: u64, version: Version) {
+    pub(crate) fn receive_response(&mut self, from: NodeId, stamp: u64, version: Version) {
         if stamp >= self.stamp
             && let Some(wanted) = self.awaited.get_mut(&from)
         {
@@ -61,9 +62,9 @@ impl RowCatchUp {
     }
 }
 
-impl<M: Machine, T: Copy> Lane<M, T> {
+impl<M: Machine, T: Copy> Definitions<'_, M, T> {
     /// Runs at the end of each step, once the lease and the copies of rows are up to date.
-    pub(super) fn catch_up_rows(&mut self, now: Now) {
+    pub(crate) fn catch_up_rows(&mut self, now: Now) {
         let until = self.definitions_lease.valid_until();
         let before = std::mem::replace(&mut self.row_catch_up.lease_until, until);
         if until <= now.mono {
@@ -74,7 +75,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             self.begin_row_catch_up(now.mono);
         }
         if !self.row_catch_up.awaited.is_empty() {
-            self.ticker.require_next();
+            self.shards.ticker.require_next();
             self.review_awaited_rows(now.mono);
         }
         if !self.row_catch_up.unreported.is_empty() && self.row_catch_up.report_at <= now.mono {
@@ -82,12 +83,12 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         }
     }
 
-    pub(super) fn begin_row_catch_up(&mut self, now: Instant) {
+    pub(crate) fn begin_row_catch_up(&mut self, now: Instant) {
         if broken!("no_row_catch_up") {
             return;
         }
-        let me = self.options.node;
-        let members = self.rows[DEFINITIONS].consensus().members();
+        let me = self.shards.options.node;
+        let members = self.shards.rows[DEFINITIONS].consensus().members();
         let others = members.nodes().filter(|node| *node != me);
         let state = &mut self.row_catch_up;
         state.awaited = others.map(|node| (node, None)).collect();
@@ -97,7 +98,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     }
 
     /// Sends or repeats the fetches that have no response yet.
-    pub(super) fn request_awaited_rows(&mut self) {
+    pub(crate) fn request_awaited_rows(&mut self) {
         for (node, wanted) in &self.row_catch_up.awaited {
             if wanted.is_none() {
                 self.row_fetches.request(*node);
@@ -115,7 +116,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             let is_overdue = self.rows_due_at(owner, wanted.is_some()) <= now;
             let state = &mut self.row_catch_up;
             if is_overdue {
-                let router = self.options.node;
+                let router = self.shards.options.node;
                 state.unreported.insert(RowGap {
                     owner,
                     router,
@@ -160,13 +161,13 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             writes: state.unreported.iter().map(put).collect(),
         };
         // The node's clients are blocked, so no later batch would reveal the loss of this one.
-        self.rows[DEFINITIONS].set_batches_urgent(true);
+        self.shards.rows[DEFINITIONS].set_batches_urgent(true);
         // A refused report is repeated at `report_at`.
         let _ = self.transact(ShardId::DEFINITIONS, &transaction, WaitFor::Nothing, now);
     }
 
     /// Handles the reports and the removals of nodes among changes of the definitions.
-    pub(super) fn note_row_gaps(&mut self, changes: &[Change], now: Now) {
+    pub(crate) fn note_row_gaps(&mut self, changes: &[Change], now: Now) {
         let mut may_be_obsolete = false;
         for change in changes {
             let Some(gap) = RowGap::of(change) else {
@@ -174,12 +175,12 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 continue;
             };
             may_be_obsolete = true;
-            if gap.owner == self.options.node {
+            if gap.owner == self.shards.options.node {
                 self.definitions_lease.note_catch_up(gap.router, now.mono);
             } else if change.value == Some(self.row_catch_up.report_value()) {
                 self.row_catch_up.unreported.remove(&gap);
                 let is_waiting = !self.row_catch_up.unreported.is_empty();
-                self.rows[DEFINITIONS].set_batches_urgent(is_waiting);
+                self.shards.rows[DEFINITIONS].set_batches_urgent(is_waiting);
             }
         }
         if may_be_obsolete {
@@ -189,7 +190,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
 
     /// Deletes the reports about removed nodes. Every node does so, because any one may crash.
     fn delete_obsolete_row_gaps(&mut self, now: Now) {
-        let rows = self.rows[DEFINITIONS].machine();
+        let rows = self.shards.rows[DEFINITIONS].machine();
         let mut gaps = RowGap::all_in(rows);
         gaps.retain(|gap| members::is_removed_in(rows, gap.owner));
         if gaps.is_empty() {

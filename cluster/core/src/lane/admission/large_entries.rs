@@ -9,7 +9,7 @@
 
 use std::collections::VecDeque;
 
-use super::Lane;
+use super::Admission;
 use crate::ids::{Instant, ShardId};
 use crate::log::Position;
 use crate::machine::Machine;
@@ -19,7 +19,7 @@ use crate::origin::LargeEntryState;
 const TURN_MILLIS: u64 = 1_000;
 
 #[derive(Debug, Default)]
-pub(super) struct LargeEntryQueue {
+pub(crate) struct LargeEntryQueue {
     /// The shard whose large entry is in flight, and when its turn times out.
     holder: Option<(ShardId, Instant)>,
     /// The shards with a large entry, in order of arrival.
@@ -62,7 +62,7 @@ impl LargeEntryQueue {
         }
     }
 
-    pub(super) fn persisted(&mut self, position: Position) {
+    pub(crate) fn persisted(&mut self, position: Position) {
         self.persisted = position;
     }
 
@@ -82,38 +82,38 @@ impl LargeEntryQueue {
     }
 
     /// When the current turn times out, if other shards are waiting.
-    pub(super) fn deadline(&self) -> Option<Instant> {
+    pub(crate) fn deadline(&self) -> Option<Instant> {
         let (_, until) = self.holder?;
         (!self.waiting.is_empty()).then_some(until)
     }
 }
 
-impl<M: Machine, T: Copy> Lane<M, T> {
+impl<M: Machine, T: Copy> Admission<'_, M, T> {
     /// Updates the queue of large entries after the shard at `at` has run.
-    pub(super) fn note_large_entry(&mut self, at: usize, now: Instant) {
-        let replica = &self.queues[at];
-        let (large, tail) = (replica.large(), self.store.log.tail());
+    pub(crate) fn note_large_entry(&mut self, at: usize, now: Instant) {
+        let replica = &self.shards.queues[at];
+        let (large, tail) = (replica.large(), self.shards.store.log.tail());
         if large != LargeEntryState::None || self.large_entries.holder.is_some() {
             self.large_entries.note(replica.shard(), large, tail, now);
         }
     }
 
     /// Lets the next large entry be proposed, if its turn has come.
-    pub(super) fn release_next_large_entry(&mut self, now: Instant) {
+    pub(crate) fn release_next_large_entry(&mut self, now: Instant) {
         if self.large_entries.waiting.is_empty() {
             return;
         }
-        if self.store.log.pending_bytes() == 0 {
+        if self.shards.store.log.pending_bytes() == 0 {
             // Nothing is pending, so the tail counts as synced. It may be at the start of a new
             // segment, for which no sync is reported.
-            self.large_entries.persisted(self.store.log.tail());
+            self.large_entries.persisted(self.shards.store.log.tail());
         }
         let next = self.large_entries.next(now);
         if let Some((shard, at)) =
-            next.and_then(|it| Some((it, super::queue_at(it, &self.options)?)))
+            next.and_then(|it| Some((it, crate::lane::queue_at(it, &self.shards.options)?)))
         {
-            self.queues[at].release_large_entry();
-            self.dirty.insert(shard);
+            self.shards.queues[at].release_large_entry();
+            self.shards.dirty.insert(shard);
         }
     }
 }

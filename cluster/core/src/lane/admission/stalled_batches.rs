@@ -11,10 +11,12 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
-use super::Lane;
+use super::Admission;
+use super::space::Space;
 use crate::batch::HEADER_BYTES;
 use crate::ids::{Instant, NodeId, Now, ShardId};
 use crate::inbox::Outputs;
+use crate::lane::Lane;
 use crate::machine::Machine;
 use crate::peer_message::PeerMessage;
 use crate::rows::Version;
@@ -27,7 +29,7 @@ const TRANSFER_MILLIS: u64 = 2_000;
 const BYTES_MAX: usize = 64 << 20;
 
 #[derive(Debug, Default)]
-pub(super) struct StalledBatches {
+pub(crate) struct StalledBatches {
     batches: BTreeMap<ShardId, VecDeque<Batch>>,
     bytes: usize,
 }
@@ -42,12 +44,12 @@ struct Batch {
 
 impl StalledBatches {
     /// Whether later batches of the shard have to wait behind others.
-    pub(super) fn has(&self, shard: ShardId) -> bool {
+    pub(crate) fn has(&self, shard: ShardId) -> bool {
         self.batches.contains_key(&shard)
     }
 
     /// Adds a batch. Beyond the size limit it is dropped, and its sender resends it later.
-    pub(super) fn push(
+    pub(crate) fn push(
         &mut self,
         (from, shard): (NodeId, ShardId),
         (known, entry): (Version, Bytes),
@@ -87,7 +89,7 @@ impl StalledBatches {
 
 impl<M: Machine, T: Copy> Lane<M, T> {
     /// Passes on the batches that no longer need to wait.
-    pub(super) fn retry_stalled_batches(&mut self, now: Now, outputs: &mut Outputs<M::Effect, T>) {
+    pub(crate) fn retry_stalled_batches(&mut self, now: Now, outputs: &mut Outputs<M::Effect, T>) {
         if self.stalled.batches.is_empty() {
             return;
         }
@@ -104,12 +106,14 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         now: Now,
         outputs: &mut Outputs<M::Effect, T>,
     ) -> bool {
-        if self.is_taking_over(shard) {
+        if self.shards.is_taking_over(shard) {
             return false;
         }
-        let ours = self.store.definitions_version;
+        let ours = self.shards.store.definitions_version;
         let first = self.stalled.batches.get(&shard).and_then(VecDeque::front);
-        let fits = first.is_some_and(|it| !self.lacks_space_for(shard, &it.entry));
+        let fits = first.is_some_and(|it| {
+            !Space::new(&self.shards, &self.peers).lacks_space_for(shard, &it.entry)
+        });
         if let Some(batch) = first.filter(|it| it.known > ours && it.until <= now.mono) {
             self.leadership
                 .note_missing_definitions(batch.known, now.mono);
@@ -129,8 +133,9 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         // A batch that has timed out is refused, so that its sender stops waiting. For unlogged
         // queues, that would disconnect this node's subscribers whenever shard 0 is slow.
         let payload = entry.get(HEADER_BYTES..).unwrap_or_default();
-        let is_storable = || shard.is_unlogged() && self.queues[0].machine().has_queues_of(payload);
-        let has_capacity = (is_due || is_storable()) && self.admit(shard, &entry);
+        let is_storable =
+            || shard.is_unlogged() && self.shards.queues[0].machine().has_queues_of(payload);
+        let has_capacity = (is_due || is_storable()) && Admission::of(self).admit(shard, &entry);
         let propose = PeerMessage::Propose { known, entry };
         self.pass_to_replica(from, shard, propose, has_capacity, now, outputs);
         true
@@ -138,10 +143,10 @@ impl<M: Machine, T: Copy> Lane<M, T> {
 
     /// Without such a voter, the next leader could not store the batch either.
     fn other_voter_has_definitions(&self, shard: ShardId, batch: &Batch) -> bool {
-        self.queue_replica(shard).is_some_and(|replica| {
+        self.shards.queue_replica(shard).is_some_and(|replica| {
             let voters = replica.consensus().members().voters.iter();
             voters.map(|voter| voter.node()).any(|node| {
-                node != self.options.node
+                node != self.shards.options.node
                     && !self.peers.is_down(node)
                     && (node == batch.from || self.row_sync.version_of(node) >= batch.known)
             })

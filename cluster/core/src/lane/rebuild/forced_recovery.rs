@@ -1,42 +1,47 @@
 //! Makes this node's replica the only voter of a shard whose majority is permanently lost.
 
-use super::{DEFINITIONS, Error, Lane, queue_at, rows_at};
+use super::Rebuild;
 use crate::ids::{Now, ShardId, Time};
 use crate::inbox::Recovery;
+use crate::lane::shards::Shards;
+use crate::lane::{DEFINITIONS, Error, queue_at, rows_at};
 use crate::machine::Machine;
 use crate::replica::Replica;
 use crate::rows::{Transaction, Write};
 
-impl<M: Machine, T: Copy> Lane<M, T> {
+impl<M: Machine, T: Copy> Rebuild<'_, M, T> {
     /// Takes the next step of a recovery. The shard's status shows the result.
-    pub(super) fn recover_shard(&mut self, recovery: Recovery, now: Now) -> Result<(), Error> {
+    pub(crate) fn recover_shard(&mut self, recovery: Recovery, now: Now) -> Result<(), Error> {
         let (shard, mut writes) = (recovery.shard, recovery.writes);
         if self.installs.is_active(shard) || self.removals.replica(shard).is_some() {
             return Ok(());
         }
         let now = self.clock.for_recovery(now);
         self.installs.forget_deferred(shard);
-        self.prepare_recovery(shard, recovery.may_start_empty, now)
+        self.shards
+            .prepare_recovery(shard, recovery.may_start_empty, now)
             .map_err(|cause| Error::Consensus { shard, cause })?;
         // The version jumps past all lost writes, because queue shards may still use their
         // versions: as queue ids, and to refuse older options.
-        let version = self.rows[DEFINITIONS].machine().version();
+        let version = self.shards.rows[DEFINITIONS].machine().version();
         writes.insert(0, Write::Leap(version.beyond_lost(now.wall)));
         let first = (shard == ShardId::DEFINITIONS).then(|| Transaction {
             preconditions: Vec::new(),
             writes,
         });
         let first = first.as_ref().map(Transaction::batch);
-        with_replica!(self, shard, it => it.recover(first, now.wall));
+        with_replica!(self.shards, shard, it => it.recover(first, now.wall));
         // An empty state becomes durable only through a checkpoint.
-        self.store.log.request_checkpoint(shard);
-        self.dirty.insert(shard);
-        self.ticker.wake();
+        self.shards.store.log.request_checkpoint(shard);
+        self.shards.dirty.insert(shard);
+        self.shards.ticker.wake();
         Ok(())
     }
+}
 
+impl<M: Machine, T: Copy> Shards<M, T> {
     /// Gives Raft a state to continue from, if the replica has not had one yet.
-    fn prepare_recovery(
+    pub(crate) fn prepare_recovery(
         &mut self,
         shard: ShardId,
         may_start_empty: bool,
@@ -60,7 +65,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
 
     /// The time at which an emptied shard starts. Machines derive sequence numbers from the entry
     /// time, which stays ahead of the clock if the cluster's clocks were once ahead.
-    fn latest_time(&self, now: Now) -> Time {
+    pub(crate) fn latest_time(&self, now: Now) -> Time {
         let logged = self.queues.iter().filter(|it| !it.shard().is_unlogged());
         let start = now.wall.max(self.rows[DEFINITIONS].applied_time());
         logged.map(Replica::applied_time).fold(start, Time::max)

@@ -9,9 +9,10 @@
 
 use bytes::Bytes;
 
-use super::{Lane, leader_of, queue_at};
+use super::Rebuild;
 use crate::ids::{Index, Instant, NodeId, ReplicaId, SegmentId, ShardId};
 use crate::inbox::{Corruption, Outputs};
+use crate::lane::{leader_of, queue_at};
 use crate::log::{CorruptBody, Log};
 use crate::machine::{Bodies, Machine};
 use crate::peer_message::{BodyOf, Mail, PeerMessage, Transfer, TransferKind};
@@ -32,7 +33,7 @@ const STARTING_MILLIS: u64 = 3_000;
 
 /// The repairs that this node has requested, and those that it serves.
 #[derive(Default)]
-pub(super) struct Repairs {
+pub(crate) struct Repairs {
     requests: Vec<RepairRequest>,
     peer_reads: Vec<PeerRead>,
     repaired: Vec<Corruption>,
@@ -60,7 +61,7 @@ struct PeerRead {
 }
 
 impl Repairs {
-    pub(super) fn node_connected(&mut self, now: Instant) {
+    pub(crate) fn node_connected(&mut self, now: Instant) {
         self.retry_at = self
             .retry_at
             .map(|at| at.min(now.plus_millis(STARTING_MILLIS)));
@@ -68,11 +69,11 @@ impl Repairs {
 
     /// Whether a corrupt body is waiting, and its repair can start.
     #[inline]
-    pub(super) fn has_work(&self, log: &Log) -> bool {
+    pub(crate) fn has_work(&self, log: &Log) -> bool {
         self.requests.len() < REQUESTS_MAX && log.has_corrupt()
     }
 
-    pub(super) fn deadline(&self) -> Option<Instant> {
+    pub(crate) fn deadline(&self) -> Option<Instant> {
         let requests = self.requests.iter().map(|it| it.until);
         requests.chain(self.retry_at).min()
     }
@@ -109,7 +110,7 @@ fn repair_message(replica: ReplicaId, kind: TransferKind) -> PeerMessage {
 }
 
 /// Whether a transfer message belongs to a repair, and not to a checkpoint.
-pub(super) fn is_repair(transfer: &Transfer) -> bool {
+pub(crate) fn is_repair(transfer: &Transfer) -> bool {
     transfer.index == NO_CHECKPOINT
 }
 
@@ -121,25 +122,25 @@ fn body_of(body: &CorruptBody) -> BodyOf {
     }
 }
 
-impl<M: Machine, T: Copy> Lane<M, T> {
+impl<M: Machine, T: Copy> Rebuild<'_, M, T> {
     /// Starts repairs for newly found corruption, and moves on to the next node after a timeout.
-    pub(super) fn continue_repairs(&mut self, now: Instant, outputs: &mut Outputs<M::Effect, T>) {
+    pub(crate) fn continue_repairs(&mut self, now: Instant, outputs: &mut Outputs<M::Effect, T>) {
         if self
             .repairs
             .retry_at
             .is_some_and(|retry_at| retry_at <= now)
         {
             self.repairs.retry_at = None;
-            self.store.log.retry_lost_bodies();
+            self.shards.store.log.retry_lost_bodies();
         }
         while self.repairs.requests.len() < REQUESTS_MAX
-            && let Some(body) = self.store.log.next_corrupt()
+            && let Some(body) = self.shards.store.log.next_corrupt()
         {
             self.start_repair(body, now);
         }
         let mut at = 0;
         while at < self.repairs.requests.len() {
-            if self.repairs.requests[at].advance(now, &mut self.store.mail) {
+            if self.repairs.requests[at].advance(now, &mut self.shards.store.mail) {
                 at += 1;
             } else {
                 let RepairRequest { body, .. } = self.repairs.requests.swap_remove(at);
@@ -152,30 +153,32 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     /// Whether a message still refers to this copy. That can change while a request is in flight.
     fn needs(&self, body: CorruptBody) -> bool {
         let mut live = Vec::new();
-        if let Some(machine) = self.machine(body.shard) {
+        if let Some(machine) = self.shards.machine(body.shard) {
             machine.live(body.key, body.id..=body.id, &mut live);
         }
         live.first().is_some_and(|live| live.place == body.place)
     }
 
     fn start_repair(&mut self, body: CorruptBody, now: Instant) {
-        let Some(replica) = self.queue_replica(body.shard) else {
+        let Some(replica) = self.shards.queue_replica(body.shard) else {
             return;
         };
         if !self.needs(body) {
-            self.store.log.forget_corrupt(body);
+            self.shards.store.log.forget_corrupt(body);
             return;
         }
         let (replica, _, members) = replica.position();
         let all = members.voters.iter().chain(&members.learners);
         let others = all.map(|it| it.node());
-        let others = others.filter(|it| *it != self.options.node && self.peers.is_connected(*it));
+        let others =
+            others.filter(|it| *it != self.shards.options.node && self.peers.is_connected(*it));
         let mut others = Vec::from_iter(others);
         if body.place.segment == SegmentId::NOWHERE {
             // The leader is asked first, because its response shows whether the missing body is
             // corruption.
-            others
-                .sort_by_key(|it| leader_of(body.shard, &self.queues, &self.options) == Some(*it));
+            others.sort_by_key(|it| {
+                leader_of(body.shard, &self.shards.queues, &self.shards.options) == Some(*it)
+            });
         }
         self.repairs.requests.push(RepairRequest {
             body,
@@ -189,15 +192,15 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     /// Marks a body as lost, because no replica has it. Only a leader does so, because a follower
     /// may want a body that later entries remove.
     fn mark_lost(&mut self, body: CorruptBody, now: Instant) -> Option<Corruption> {
-        if self.led_term(body.shard).is_none() || !self.needs(body) {
-            self.store.log.forget_corrupt(body);
+        if self.shards.led_term(body.shard).is_none() || !self.needs(body) {
+            self.shards.store.log.forget_corrupt(body);
             return None;
         }
         if !self.peers.is_empty() {
             let retry_at = now.plus_millis(RETRY_MILLIS);
             self.repairs.retry_at.get_or_insert(retry_at);
         }
-        let is_new = self.store.log.mark_body_lost(body);
+        let is_new = self.shards.store.log.mark_body_lost(body);
         is_new.then_some(Corruption {
             body,
             repaired_from: None,
@@ -205,7 +208,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     }
 
     /// Handles another node's request for a body, or its response to this node's request.
-    pub(super) fn receive_repair_message(
+    pub(crate) fn receive_repair_message(
         &mut self,
         from: NodeId,
         shard: ShardId,
@@ -238,7 +241,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         match bytes.filter(|bytes| bytes.len() == of.len as usize) {
             Some(bytes) => {
                 let RepairRequest { body, .. } = self.repairs.requests.swap_remove(at);
-                self.store.log.repair(body, bytes);
+                self.shards.store.log.repair(body, bytes);
                 if self.was_corrupt(body, from) {
                     let helper = Some(from);
                     self.repairs.repaired.push(Corruption {
@@ -263,12 +266,13 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         if body.place.segment != SegmentId::NOWHERE {
             return true;
         }
-        let Some(replica) = self.queue_replica(body.shard) else {
+        let Some(replica) = self.shards.queue_replica(body.shard) else {
             return false;
         };
         let (_, applied_term) = replica.applied();
-        let is_current_leader =
-            |(term, node)| term == applied_term && [helper, self.options.node].contains(&node);
+        let is_current_leader = |(term, node)| {
+            term == applied_term && [helper, self.shards.options.node].contains(&node)
+        };
         self.needs(body) && replica.leader().is_some_and(is_current_leader)
     }
 
@@ -280,13 +284,13 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             replica,
             body,
         } = read;
-        let Some(at) = queue_at(shard, &self.options) else {
+        let Some(at) = queue_at(shard, &self.shards.options) else {
             return;
         };
         let mut live = Vec::new();
-        let machine = self.queues[at].machine();
+        let machine = self.shards.queues[at].machine();
         machine.live(body.key, body.id..=body.id, &mut live);
-        let mut view = self.store.log.bodies(shard);
+        let mut view = self.shards.store.log.bodies(shard);
         let mut found = None;
         if let Some(it) = live.first().filter(|it| it.len == body.len)
             && it.place.segment != SegmentId::NOWHERE
@@ -305,13 +309,14 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             first: body,
             bodies,
         };
-        self.store
+        self.shards
+            .store
             .mail
             .send(replica.node(), shard, &repair_message(replica, kind));
     }
 
     /// Retries the shard's requests that were waiting for a disk read.
-    pub(super) fn retry_peer_reads(&mut self, shard: ShardId) {
+    pub(crate) fn retry_peer_reads(&mut self, shard: ShardId) {
         let of_shard = |it: &mut PeerRead| it.shard == shard;
         let ready: Vec<_> = self.repairs.peer_reads.extract_if(.., of_shard).collect();
         ready.into_iter().for_each(|read| self.serve_body(read));

@@ -12,7 +12,8 @@ use super::Installing;
 use super::job::Phase;
 use crate::ids::{Now, ShardId};
 use crate::inbox::Outputs;
-use crate::lane::{DEFINITIONS, Lane};
+use crate::lane::DEFINITIONS;
+use crate::lane::rebuild::Rebuild;
 use crate::machine::Machine;
 use crate::members::is_own;
 use crate::rows::diff::Diff;
@@ -67,7 +68,7 @@ impl Staging {
     }
 }
 
-impl<M: Machine, T: Copy> Lane<M, T> {
+impl<M: Machine, T: Copy> Rebuild<'_, M, T> {
     /// Does the next step for a complete checkpoint of shard 0. The last one gives the new state to
     /// the replica.
     pub(super) fn stage_definitions(&mut self, now: Now, outputs: &mut Outputs<M::Effect, T>) {
@@ -76,26 +77,27 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             return;
         };
         install.note_progress(now.mono);
-        let replica = &mut self.rows[DEFINITIONS];
+        let replica = &mut self.shards.rows[DEFINITIONS];
         let mut staging = self.installs.staging.take().unwrap_or_else(|| {
             let mut old = self.removals.definitions().clone();
             old.merge(replica.machine());
             Staging::new(&old, install.machine())
         });
-        let Some(rest) = staging.step(self.store.limits.step_queues, &mut outputs.staged) else {
+        let Some(rest) = staging.step(self.shards.store.limits.step_queues, &mut outputs.staged)
+        else {
             self.installs.staging = Some(staging);
             return;
         };
         self.removals.forget_definitions();
         let mut settled = Vec::new();
-        install.replace(replica, &mut self.store.log, now, &mut settled);
+        install.replace(replica, &mut self.shards.store.log, now, &mut settled);
         // These transactions get no result, because only the replicas that applied them know it.
         let tickets = settled.into_iter().filter_map(|(wait, _)| wait.ticket());
         outputs.committed.extend(tickets.map(|it| (it, None)));
         outputs.changes.push((shard, rest));
         outputs.restored = Some(staging.version);
         if staging.has_staged {
-            self.reconcile_again(outputs);
+            self.reconciler.reconcile_again(self.shards, outputs);
         }
     }
 

@@ -15,10 +15,11 @@
 
 use std::collections::BTreeMap;
 
-use super::{DEFINITIONS, Lane};
+use super::Definitions;
 use crate::broken;
 use crate::consensus::Members;
 use crate::ids::{Index, Instant, NodeId, ShardId};
+use crate::lane::{DEFINITIONS, Lane};
 use crate::machine::Machine;
 use crate::peer_message::{Mail, PeerMessage};
 use crate::replica::Replica;
@@ -47,7 +48,7 @@ const UNKNOWN_NODES: NodeId = NodeId(0);
 
 /// This node's lease and, on the leader of shard 0, the leases of the other nodes.
 #[derive(Debug, Default)]
-pub(super) struct DefinitionsLease {
+pub(crate) struct DefinitionsLease {
     until: Instant,
     /// Responses to requests from before this time are ignored, because this node may have been
     /// paused since.
@@ -90,7 +91,7 @@ impl DefinitionsLease {
     }
 
     /// Whether the node may still route without this committed version of the definitions.
-    pub(super) fn may_lack(&self, node: NodeId, version: Version) -> bool {
+    pub(crate) fn may_lack(&self, node: NodeId, version: Version) -> bool {
         match self.others.get(&node) {
             Some(has) => *has < version,
             None => self.reported.0 < version,
@@ -98,33 +99,33 @@ impl DefinitionsLease {
     }
 
     /// Whether the node is known to have no lease, so that it routes nothing.
-    pub(super) fn is_stale(&self, node: NodeId, now: Instant) -> bool {
+    pub(crate) fn is_stale(&self, node: NodeId, now: Instant) -> bool {
         self.has_recent_report(now) && !self.others.contains_key(&node)
     }
 
     /// Whether the leader's recent report lists the node as possibly fresh.
-    pub(super) fn may_route(&self, node: NodeId, now: Instant) -> bool {
+    pub(crate) fn may_route(&self, node: NodeId, now: Instant) -> bool {
         self.has_recent_report(now) && self.others.contains_key(&node)
     }
 
     /// Whether the node has recently asked the leader for a lease. A new leader lists the other
     /// members without a version.
-    pub(super) fn is_granted_to(&self, node: NodeId) -> bool {
+    pub(crate) fn is_granted_to(&self, node: NodeId) -> bool {
         self.others.get(&node).is_some_and(|it| *it > Version(0))
     }
 
-    pub(super) fn started_at(&self) -> Option<Instant> {
+    pub(crate) fn started_at(&self) -> Option<Instant> {
         self.started_at
     }
 
     /// Notes that a node may have regained its lease, which earlier reports do not show.
-    pub(super) fn note_catch_up(&mut self, node: NodeId, now: Instant) {
+    pub(crate) fn note_catch_up(&mut self, node: NodeId, now: Instant) {
         self.catch_ups.insert(node, now);
     }
 
     /// The nodes that may route without first catching up on this node's unlogged rows
     /// ([`super::row_catch_up`]). A node can occur more than once.
-    pub(super) fn routers(&self, members: &Members, now: Instant) -> impl Iterator<Item = NodeId> {
+    pub(crate) fn routers(&self, members: &Members, now: Instant) -> impl Iterator<Item = NodeId> {
         let known = members.nodes().chain(self.others());
         let returned = self
             .catch_ups
@@ -141,7 +142,7 @@ impl DefinitionsLease {
 
     /// The other nodes that may be fresh: those that the leader reported, and recently removed
     /// members.
-    pub(super) fn others(&self) -> impl Iterator<Item = NodeId> {
+    pub(crate) fn others(&self) -> impl Iterator<Item = NodeId> {
         let left = self.left.iter().map(|(node, _)| *node);
         self.others.keys().copied().chain(left)
     }
@@ -149,7 +150,7 @@ impl DefinitionsLease {
     /// Whether only the members and [`Self::others`] can lack this version. A node needs the
     /// leader's report to learn of members that it never saw. That is possible after a start, after
     /// a partition, and after a step that has both added and removed a member.
-    pub(super) fn knows_all(&self, version: Version, now: Instant) -> bool {
+    pub(crate) fn knows_all(&self, version: Version, now: Instant) -> bool {
         let is_old = |(_, at): (Index, Instant)| at.plus_millis(LEFT_MILLIS) <= now;
         let has_followed = self.has_recent_report(now) && self.members_changed.is_some_and(is_old);
         self.alone || self.reported.0 >= version || has_followed
@@ -157,7 +158,7 @@ impl DefinitionsLease {
 
     /// Notes the members that were removed since the last call. `index` is that of the last
     /// membership change.
-    pub(super) fn update_members(&mut self, members: &Members, index: Index, now: Instant) {
+    pub(crate) fn update_members(&mut self, members: &Members, index: Index, now: Instant) {
         self.started_at.get_or_insert(now);
         if self.members_changed.is_none_or(|(known, _)| known != index) {
             self.members_changed = Some((index, now));
@@ -172,7 +173,7 @@ impl DefinitionsLease {
     }
 
     /// Ends the lease, because this node may have been paused until now.
-    pub(super) fn invalidate(&mut self, now: Instant) {
+    pub(crate) fn invalidate(&mut self, now: Instant) {
         (self.until, self.since) = (Instant(0), now.next());
         self.last_request = None;
         self.early_grants.clear();
@@ -181,13 +182,13 @@ impl DefinitionsLease {
     }
 
     /// Drops the pending requests from and to a node.
-    pub(super) fn disconnected(&mut self, node: NodeId) {
+    pub(crate) fn disconnected(&mut self, node: NodeId) {
         self.requests.remove(&node);
         self.last_request.take_if(|(to, _)| *to == node);
     }
 
     /// Queues another node's request. `known` is the version that it routes with.
-    pub(super) fn receive_request(&mut self, from: NodeId, stamp: u64, known: Version) {
+    pub(crate) fn receive_request(&mut self, from: NodeId, stamp: u64, known: Version) {
         // A periodic request must not make an urgent one wait for the next heartbeat.
         let requested = self.requests.entry(from).or_default();
         *requested = stamp | (*requested & URGENT);
@@ -197,7 +198,7 @@ impl DefinitionsLease {
 
     /// Handles the leader's response to the request with this stamp. `applied` is the version that
     /// this node routes with.
-    pub(super) fn receive_grant(
+    pub(crate) fn receive_grant(
         &mut self,
         (stamp, version): (u64, Version),
         others: &[(NodeId, Version)],
@@ -307,7 +308,7 @@ impl DefinitionsLease {
     }
 
     /// The version that this node had at least `BEHIND_MILLIS` ago.
-    pub(super) fn earlier_version(&self) -> Version {
+    pub(crate) fn earlier_version(&self) -> Version {
         self.samples[0].1
     }
 
@@ -336,16 +337,18 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         }
         self.definitions_lease.valid_until()
     }
+}
 
+impl<M: Machine, T: Copy> Definitions<'_, M, T> {
     /// The leader of shard 0, if it is another node and is reachable directly or through a relay.
     fn reachable_definitions_leader(&self) -> Option<NodeId> {
-        let (_, leader) = self.rows[DEFINITIONS].leader()?;
+        let (_, leader) = self.shards.rows[DEFINITIONS].leader()?;
         self.peers.is_connected(leader).then_some(leader)
     }
 
     /// Asks the leader immediately which nodes may still lack this version, because a response
     /// waits for that.
-    pub(super) fn query_lease_holders(&mut self, version: Version, now: Instant) {
+    pub(crate) fn query_lease_holders(&mut self, version: Version, now: Instant) {
         if let Some(leader) = self.reachable_definitions_leader() {
             let known = self.row_sync.announced_version();
             self.definitions_lease.request_urgently(
@@ -353,23 +356,23 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 version,
                 known,
                 now,
-                &mut self.store.mail,
+                &mut self.shards.store.mail,
             );
         }
     }
 
     /// Sends the periodic request to the leader, if it is due.
-    pub(super) fn renew_definitions_lease(&mut self, now: Instant) {
+    pub(crate) fn renew_definitions_lease(&mut self, now: Instant) {
         if let Some(leader) = self.reachable_definitions_leader() {
             let known = self.row_sync.announced_version();
             self.definitions_lease
-                .request_if_due(leader, known, now, &mut self.store.mail);
+                .request_if_due(leader, known, now, &mut self.shards.store.mail);
         }
     }
 }
 
 impl DefinitionsLease {
-    pub(super) fn valid_until(&self) -> Instant {
+    pub(crate) fn valid_until(&self) -> Instant {
         if self.alone || broken!("stale_definitions") {
             Instant(u64::MAX)
         } else {
@@ -423,7 +426,7 @@ impl DefinitionsLease {
     }
 
     /// Grants the pending requests if this node leads shard 0, and updates its own lease.
-    pub(super) fn end_step<T: Copy>(
+    pub(crate) fn end_step<T: Copy>(
         &mut self,
         replica: &Replica<Rows, T>,
         me: NodeId,

@@ -25,7 +25,7 @@ const COPIED_BYTES_MAX: usize = 4 << 20;
 const COUNTED_MILLIS: u64 = 2_000;
 
 #[derive(Debug, Default)]
-pub(super) struct ChunkWindow {
+pub(crate) struct ChunkWindow {
     /// Each shard's round of chunks in flight, and the time until which it occupies the window.
     in_flight: BTreeMap<ShardId, (RoundSize, Instant)>,
     waiting: VecDeque<ShardId>,
@@ -34,27 +34,27 @@ pub(super) struct ChunkWindow {
 }
 
 impl ChunkWindow {
-    pub(super) fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.in_flight.is_empty() && self.waiting.is_empty() && self.granted.is_none()
     }
 
     /// Returns whether the shard may begin a round now.
-    pub(super) fn take_turn(&mut self, shard: ShardId) -> bool {
+    pub(crate) fn take_turn(&mut self, shard: ShardId) -> bool {
         self.granted.take_if(|it| *it == shard).is_some()
     }
 
-    pub(super) fn begin(&mut self, shard: ShardId, size: RoundSize, now: Instant) {
+    pub(crate) fn begin(&mut self, shard: ShardId, size: RoundSize, now: Instant) {
         if size.work > 0 {
             self.in_flight
                 .insert(shard, (size, now.plus_millis(COUNTED_MILLIS)));
         }
     }
 
-    pub(super) fn end(&mut self, shard: ShardId) {
+    pub(crate) fn end(&mut self, shard: ShardId) {
         self.in_flight.remove(&shard);
     }
 
-    pub(super) fn wait(&mut self, shard: ShardId) {
+    pub(crate) fn wait(&mut self, shard: ShardId) {
         if !self.waiting.contains(&shard) {
             self.waiting.push_back(shard);
         }
@@ -62,7 +62,7 @@ impl ChunkWindow {
 
     /// Chooses the shard that may begin a round in the next step. A round causes no work while its
     /// leader is unreachable.
-    pub(super) fn grant(
+    pub(crate) fn grant(
         &mut self,
         peers: usize,
         is_reachable: impl Fn(ShardId) -> bool,
@@ -78,7 +78,7 @@ impl ChunkWindow {
         self.granted
     }
 
-    pub(super) fn deadline(&self) -> Option<Instant> {
+    pub(crate) fn deadline(&self) -> Option<Instant> {
         self.waiting.front()?;
         self.in_flight.values().map(|it| it.1).min()
     }
