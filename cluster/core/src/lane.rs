@@ -26,7 +26,6 @@ macro_rules! with_replica {
 }
 
 mod admission;
-mod append_groups;
 mod background;
 mod clock;
 mod commits;
@@ -331,7 +330,6 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         Definitions::of(self).sync_rows(now, outputs);
         let round = self.heartbeats.take_round();
         let first = outputs.mail.len();
-        self.shards.store.group_appends(now.mono);
         self.shards.store.mail.take(round, &mut outputs.mail);
         self.peers.dispatch(round, &mut outputs.mail, first);
         if let Some(relays) = self.peers.take_relays() {

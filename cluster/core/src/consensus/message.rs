@@ -109,11 +109,6 @@ impl Message {
     }
 
     #[cfg(test)]
-    pub(crate) fn heartbeat() -> Self {
-        Self::of_type(MessageType::MsgHeartbeat)
-    }
-
-    #[cfg(test)]
     pub(crate) fn entries_count(&self) -> usize {
         self.entries.len()
     }

@@ -316,7 +316,6 @@ fn process_ready<M: Machine, T: Copy>(
             }
             replica.shorten_append(&mut message);
             let can_wait = message.can_wait();
-            let is_spare = replica.is_spare_append(&message);
             let peer_message = PeerMessage::Raft(message);
             if can_wait && idle {
                 store
@@ -324,8 +323,6 @@ fn process_ready<M: Machine, T: Copy>(
                     .send_with_idle_heartbeat(to, shard, &peer_message);
             } else if can_wait {
                 store.mail.send_with_heartbeat(to, shard, &peer_message);
-            } else if is_spare {
-                store.mail.send_spare(to, shard, &peer_message);
             } else {
                 store.mail.send(to, shard, &peer_message);
             }

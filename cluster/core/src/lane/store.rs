@@ -4,11 +4,10 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use super::admission::chunk_window::ChunkWindow;
-use super::append_groups::AppendGroups;
 use super::run::ApplyBudget;
 use super::{LaneMetrics, Limits};
 use crate::consensus::{DurableState, Entry, EntryKind};
-use crate::ids::{BodyLocation, Instant, NodeId, Now, ShardId};
+use crate::ids::{BodyLocation, NodeId, Now, ShardId};
 use crate::latencies::Latencies;
 use crate::log::{HardState, Log, Position};
 use crate::machine::CheckpointWriter;
@@ -30,7 +29,6 @@ pub(super) struct SharedResources {
     /// The number of holders for which this step may still build claims.
     pub(super) claim_budget: usize,
     pub(super) chunks: ChunkWindow,
-    append_groups: AppendGroups,
     /// The messages that go to other nodes at the end of the step.
     pub(super) mail: Mail,
     /// The version of the definitions at the start of this step. The driver has already submitted
@@ -63,7 +61,6 @@ impl SharedResources {
             applying: ApplyBudget::default(),
             claim_budget: 0,
             chunks: ChunkWindow::default(),
-            append_groups: AppendGroups::default(),
             mail: Mail::default(),
             definitions_version: Version(0),
             busy: BTreeSet::new(),
@@ -148,12 +145,6 @@ impl SharedResources {
             shard,
             number,
         });
-    }
-
-    /// Decides whether the spare appends wait for the end of a sync.
-    pub(super) fn group_appends(&mut self, now: Instant) {
-        let oldest = self.awaited.front().map(|it| it.position);
-        self.mail.holds_appends = self.append_groups.end_step(oldest, now);
     }
 
     /// Whether one of the shard's readies waits for the disk.

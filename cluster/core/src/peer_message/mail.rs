@@ -18,8 +18,6 @@ use crate::send_buffer::SendBuffer;
 /// wait for a heartbeat.
 const OPEN_BYTES: usize = 1 << 10;
 const WAITING_BYTES_KEPT: usize = 4 << 10;
-/// Appends of this size are worth a write of their own.
-const HELD_BYTES_MAX: usize = 16 << 10;
 
 /// A group of encoded messages for one connection.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -70,10 +68,6 @@ pub struct Mail {
     /// heartbeats.
     waiting: BTreeMap<NodeId, Waiting>,
     full: Vec<Envelope>,
-    /// Small envelopes that have only spare appends stay open for a later step.
-    pub(crate) holds_appends: bool,
-    /// The nodes whose open envelope on the data connection has other messages.
-    urgent_data: Vec<NodeId>,
     /// A scratch buffer for encoding one message.
     body: SendBuffer,
 }
@@ -82,24 +76,6 @@ impl Mail {
     /// Queues a message for the end of this step.
     pub fn send(&mut self, to: NodeId, shard: ShardId, peer_message: &PeerMessage) {
         let class = peer_message.class();
-        if class == TrafficClass::Data && !self.urgent_data.contains(&to) {
-            self.urgent_data.push(to);
-        }
-        self.encode(to, class, shard, peer_message);
-    }
-
-    /// Queues an append of a queue shard that no confirm waits for.
-    pub(crate) fn send_spare(&mut self, to: NodeId, shard: ShardId, append: &PeerMessage) {
-        self.encode(to, TrafficClass::Data, shard, append);
-    }
-
-    fn encode(
-        &mut self,
-        to: NodeId,
-        class: TrafficClass,
-        shard: ShardId,
-        peer_message: &PeerMessage,
-    ) {
         let mut body = std::mem::take(&mut self.body);
         self.add(to, class, |parts| {
             peer_message.encode(shard, &mut body, parts);
@@ -160,7 +136,7 @@ impl Mail {
     }
 
     /// Moves all envelopes to `out`. Only the messages that wait for a later round of heartbeats
-    /// remain, and the appends that are held.
+    /// remain.
     pub fn take(&mut self, round: HeartbeatRound, out: &mut Vec<Envelope>) {
         if round == HeartbeatRound::Full {
             // Frees the buffers of nodes that get no messages, such as removed nodes.
@@ -183,17 +159,12 @@ impl Mail {
         }
         out.append(&mut self.full);
         for (&(to, class), parts) in &mut self.open {
-            let is_held = self.holds_appends
-                && class == TrafficClass::Data
-                && parts.len() < HELD_BYTES_MAX
-                && !self.urgent_data.contains(&to);
-            if parts.is_empty() || is_held {
+            if parts.is_empty() {
                 continue;
             }
             let parts = parts.take();
             out.push(Envelope { to, class, parts });
         }
-        self.urgent_data.clear();
     }
 }
 
@@ -202,7 +173,6 @@ mod tests {
     use super::super::tests::{joined, propose};
     use super::super::{can_wait, open};
     use super::*;
-    use crate::consensus::Message;
     use crate::ids::Term;
 
     #[test]
@@ -274,33 +244,6 @@ mod tests {
         mail.take(HeartbeatRound::Active, &mut envelopes);
         let small = |it: &Envelope| joined(it).len() <= ENVELOPE_BYTES_MAX;
         assert!(envelopes.len() > 1 && envelopes.iter().all(small));
-    }
-
-    #[test]
-    fn held_appends_of_several_steps_and_shards_share_an_envelope() {
-        let append = PeerMessage::Raft(Message::empty_append());
-        let mut mail = Mail::default();
-        for (holds, shard, message, expected) in [
-            (true, 1, &append, None),
-            (true, 1, &PeerMessage::Raft(Message::heartbeat()), Some(1)),
-            (true, 2, &append, None),
-            (true, 3, &propose(Bytes::new()), Some(3)),
-            (true, 0, &append, Some(1)),
-            (true, 1, &append, None),
-            (false, 2, &append, Some(2)),
-        ] {
-            mail.holds_appends = holds;
-            match shard > 0 && *message == append {
-                true => mail.send_spare(NodeId(2), ShardId(shard), message),
-                false => mail.send(NodeId(2), ShardId(shard), message),
-            }
-            let mut envelopes = Vec::new();
-            mail.take(HeartbeatRound::None, &mut envelopes);
-            let counts = envelopes
-                .iter()
-                .map(|it| open(&joined(it)).expect("whole").len());
-            assert_eq!(Vec::from_iter(counts), Vec::from_iter(expected));
-        }
     }
 
     #[test]

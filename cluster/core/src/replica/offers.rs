@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, VecDeque};
 use super::Replica;
 use crate::batch::{HEADER_BYTES, Header, Kind, Outcome};
 use crate::broken;
-use crate::consensus::{CommitOffer, Entry, EntryKind, Message};
+use crate::consensus::{CommitOffer, EntryKind};
 use crate::ids::{Index, Instant, NodeId, Now, OriginId, ReplicaId};
 use crate::machine::{Machine, ShardClient};
 use crate::peer_message::{Mail, PeerMessage};
@@ -106,23 +106,6 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             let (index, _) = self.consensus.last();
             self.remote_clients.offers.unsynced.push_back((index, *to));
         }
-    }
-
-    /// Whether a message has only new batches of another follower, which can commit them together
-    /// with this leader (decision 0178).
-    pub(crate) fn is_spare_append(&self, message: &Message) -> bool {
-        let unsynced = &self.remote_clients.offers.unsynced;
-        let is_spare = |entry: &Entry| {
-            let Ok(at) = unsynced.binary_search_by_key(&entry.index, |it| it.0) else {
-                return false;
-            };
-            let (_, sender) = unsynced[at];
-            let members = self.consensus.members();
-            sender != message.to
-                && self.consensus.has_sent(sender, entry.index)
-                && members.is_quorum(|it| it == sender || it == message.from)
-        };
-        message.has_entries() && message.entries().iter().all(is_spare)
     }
 
     /// Offers the entries that this leader has synced. The waiting reads must be handled first.

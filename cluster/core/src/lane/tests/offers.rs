@@ -104,10 +104,3 @@ fn append_waits_for_the_leaders_sync_only_if_the_confirm_does_not_need_it() {
         assert_eq!(receivers(&net), nodes - 1);
     }
 }
-
-#[test]
-fn spare_append_leaves_even_if_the_leaders_disk_hangs() {
-    let (mut net, _) = unsynced_batch(3, 1);
-    net.pass(160);
-    assert_eq!(receivers(&net), 2);
-}
