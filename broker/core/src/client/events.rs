@@ -53,6 +53,7 @@ pub(super) fn handle_event(session: &mut impl Handler, event: Event, cx: &mut St
             }
         }
         Event::Authorized { token, decision } => handle_decision(session, token, decision, cx),
+        Event::Isolated => client.endpoint.note_isolation(cx),
         Event::Blocked(Some(reason)) => client.endpoint.raise_alarm(reason),
         Event::Blocked(None) => {
             if client.endpoint.clear_alarm() {

@@ -87,7 +87,9 @@ pub(super) fn run(session: &mut impl Handler, cx: &mut StepContext<'_, '_>) {
 
 /// Resumes waiting input if the lease on the definitions was renewed.
 fn poll_definitions(session: &mut impl Handler, cx: &mut StepContext<'_, '_>) {
-    match session.client_mut().endpoint.poll_definitions(cx) {
+    let endpoint = &mut session.client_mut().endpoint;
+    endpoint.limit_wait(cx);
+    match endpoint.poll_definitions(cx) {
         Ok(true) => {
             super::events::report_deferred_batches(session, cx);
             session.wake(cx);

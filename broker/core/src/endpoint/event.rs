@@ -42,6 +42,8 @@ pub enum Event {
     /// Leaders may have requeued the deliveries that arrived before this event and are not written
     /// yet.
     DeliveriesRequeued,
+    /// This node has lost its lease on the definitions.
+    Isolated,
     /// A reply for a channel's direct reply consumer. It is dropped if the nonce belongs to an
     /// earlier consumer.
     DirectReply {

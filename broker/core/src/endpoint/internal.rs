@@ -525,6 +525,7 @@ impl InternalSession {
             Event::Committed { .. }
             | Event::NotCommitted { .. }
             | Event::DeliveriesRequeued
+            | Event::Isolated
             | Event::DirectReply { .. }
             | Event::LoggedIn(_)
             | Event::ClientRulesChanged

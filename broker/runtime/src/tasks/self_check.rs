@@ -1,6 +1,7 @@
 //! Warns operators if this node cannot reach the definitions leader (which blocks publishers), has
 //! a skewed clock, or has a slow disk.
 
+use warren_broker_core::endpoint::event::Event;
 use warren_cluster_core::timing::HUNG_DISK_MILLIS;
 
 use crate::broker::Broker;
@@ -28,6 +29,7 @@ impl SelfCheck {
                 "can reach the definitions leader again"
             };
             if stale {
+                broker.sessions().put_all(&Event::Isolated);
                 tracing::warn!("this node {text}");
             } else {
                 tracing::info!("this node {text}");

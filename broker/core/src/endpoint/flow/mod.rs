@@ -33,7 +33,7 @@ const HUNG_DISK: &str = "this node's disk does not respond";
 /// all clients of a vhost can wait for minutes.
 const IMPORT_RECHECK_MILLIS: u64 = 500;
 const IMPORTING: &str = "an import of this vhost is unfinished; repeat it if it was interrupted";
-/// A request fails after waiting this long for the lease, so that the client can try another node.
+/// A client is disconnected after waiting this long for the lease, so that it can try another node.
 /// Publishes wait longer, because another node may be no better.
 const REQUEST_MILLIS_MAX: u64 = 30_000;
 /// A pause that an exceeded publish quota causes is reported to the client after this time.
@@ -280,6 +280,20 @@ impl Endpoint {
         let by = NonZeroU64::new(by.0);
         self.flow.request_deadline = self.flow.request_deadline.or(by);
         self.wait_for_definitions(cx);
+    }
+
+    /// Gives a client's waiting publishes the same time limit as a request.
+    pub(crate) fn limit_wait(&mut self, cx: &StepContext<'_, '_>) {
+        if self.flow.stale.is_some() && self.flow.request_deadline.is_none() && cx.is_stale() {
+            self.block_request(cx);
+        }
+    }
+
+    /// A client that waits for a confirm sends nothing that could be blocked.
+    pub(crate) fn note_isolation(&mut self, cx: &StepContext<'_, '_>) {
+        if self.publisher.has_in_flight() && cx.is_stale() {
+            self.wait_for_definitions(cx);
+        }
     }
 
     /// Checks the lease if that is due. Returns true if input that waited for it may resume.

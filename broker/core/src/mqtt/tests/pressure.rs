@@ -237,3 +237,26 @@ fn publisher_is_told_of_a_hung_disk_and_is_then_disconnected() {
     }
     assert!(world.said(idle).is_empty());
 }
+
+#[test]
+fn isolated_node_releases_its_publishers_after_thirty_seconds() {
+    let mut rig = Rig::new();
+    let world = &mut rig.world;
+    let [blocked, unconfirmed, idle] = [(); 3].map(|()| world.connect());
+    world.hold = true;
+    world.publish(unconfirmed, 1, "q1", "x");
+    world.definitions_valid_until = world.now;
+    world.publish(blocked, 1, "q1", "x");
+    for client in [blocked, unconfirmed, idle] {
+        world.event(client, crate::endpoint::event::Event::Isolated);
+    }
+    for (millis, expected) in [(100, "connection.blocked"), (30_000, "INTERNAL_ERROR")] {
+        world.wait_ms(millis);
+        for client in [blocked, unconfirmed] {
+            world.bytes(client, &[]);
+            let said = world.said(client).concat();
+            assert!(said.contains(expected), "{said}");
+        }
+    }
+    assert!(world.said(idle).is_empty());
+}
