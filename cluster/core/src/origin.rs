@@ -17,6 +17,7 @@ use bytes::Bytes;
 
 use crate::batch::{Batch, HEADER_BYTES, Header, Kind};
 use crate::ids::{Incarnation, Instant, NodeId, Now, OriginId, Seq, Time};
+use crate::timing::{LATE_MILLIS, QUICK_RETRY_MILLIS};
 
 /// The maximum number of batches without an outcome. It is half of the outcomes that a shard
 /// remembers.
@@ -33,11 +34,6 @@ const MERGED_BYTES_MAX: usize = 64 << 10;
 /// The maximum number of times that the retransmission timeout doubles. More doublings would not
 /// help a hung disk, and would delay batches that were silently lost.
 const DOUBLINGS_MAX: u32 = 2;
-/// The shorter retransmission timeout after a lost outcome or a repeated report of a gap. In both
-/// cases the retransmission may have been lost too.
-const SAME_GAP_MILLIS: u64 = 500;
-/// The retransmission timeout while all clients of the node wait for one of the batches.
-const URGENT_MILLIS: u64 = 250;
 /// An entry of at least this size occupies a disk for so long that such entries are proposed one at
 /// a time.
 const LARGE_BYTES: usize = 4 << 20;
@@ -518,7 +514,7 @@ impl<T: Copy> Origin<T> {
 
     /// Shortens the retransmission timeout, or restores it.
     pub(crate) fn set_urgent(&mut self, is_urgent: bool) {
-        let limit = if is_urgent { URGENT_MILLIS } else { u64::MAX };
+        let limit = if is_urgent { LATE_MILLIS } else { u64::MAX };
         self.timeout_millis = self.options.resend_after_millis.min(limit);
     }
 
@@ -528,7 +524,7 @@ impl<T: Copy> Origin<T> {
         let waits = self.sent > 0 || self.state == State::Opening;
         let first = match self.gaps {
             0 | 1 if self.ignored < self.first => self.timeout_millis,
-            _ => SAME_GAP_MILLIS,
+            _ => QUICK_RETRY_MILLIS,
         };
         let after = first << self.resends.min(DOUBLINGS_MAX);
         waits.then(|| self.sent_at.plus_millis(after))

@@ -1,4 +1,4 @@
-//! The timeouts that depend on each other, and the required order between them.
+//! The timeouts of replication, and the required order between them.
 //!
 //! A leader sends a heartbeat every [`HEARTBEAT_MILLIS`]. If it fails, the other voters elect a new
 //! leader after [`ELECTION_TICKS`] ticks. The old leader's lease ([`LEADER_LEASE_MILLIS`]) has
@@ -97,8 +97,19 @@ pub const LINK_PROBATION_MILLIS: RangeInclusive<u64> = 5_000..=80_000;
 /// How long a node that keeps failing must work before it is trusted again.
 pub const NODE_PROBATION_MILLIS: RangeInclusive<u64> = 60_000..=300_000;
 
+/// A response is late after this time, if clients wait for it and can do without it.
+pub const LATE_MILLIS: u64 = 250;
+/// The time for which work waits while a shard gets a new leader, or a peer gets a relay.
+pub const FAILOVER_MILLIS: u64 = 2_000;
+/// A message without a response is repeated after this time.
+pub const RETRY_MILLIS: u64 = 1_000;
+/// The same for a small message that clients wait for.
+pub const QUICK_RETRY_MILLIS: u64 = RETRY_MILLIS / 2;
+/// The same for an attempt that writes to a disk.
+pub const SLOW_RETRY_MILLIS: u64 = 5 * RETRY_MILLIS;
+
 /// How long a passing condition is given to end: a process's busy start, a doubt about this node's
-/// own network, a disk at its limit, missing definitions, or entries that full disks do not take.
+/// own network, a disk at its limit, missing definitions, or a large transfer of rows.
 pub const SETTLE_MILLIS: u64 = 10_000;
 /// How long a failure of a link, and the last report of a silent peer, count in verdicts.
 pub const EVIDENCE_MILLIS: u64 = 30_000;
@@ -117,3 +128,23 @@ pub const STALLED_PUBLISH_MILLIS: u64 = 5_000;
 /// A node whose disk has hung for this long disconnects the clients that wait for its definitions,
 /// so that they move to another node.
 pub const RELEASE_CLIENTS_MILLIS: u64 = 7_000;
+
+/// A body that no replica had is requested again after this time.
+pub const REPAIR_AGAIN_MILLIS: u64 = 30_000;
+/// A transfer ends after this time without a request from its receiver.
+pub const TRANSFER_SILENCE_MILLIS: u64 = 5_000;
+/// A transfer ends after this time without progress. It exceeds the time for which a receiver waits
+/// for a response, so that a slow response does not end the transfer.
+pub const TRANSFER_STALL_MILLIS: u64 = 15_000;
+/// How long offers for a shard are ignored after its bodies did not fit on the disk.
+pub const INSTALL_DEFERRED_MILLIS: u64 = 3_000;
+/// An install that starts this soon after the replica's previous one is a follow-up: it fetches the
+/// messages that were written during the previous one.
+pub const FOLLOW_UP_MILLIS: u64 = 30_000;
+/// A proposal that has had no effect is repeated after this time.
+pub const PROPOSE_AGAIN_MILLIS: u64 = 3_000;
+/// A clock that differs from the cluster's median by more than this is skewed. A clock that jumps
+/// by more than this was set.
+pub const SKEW_MILLIS_MAX: u64 = 500;
+/// The maximum time for which one large entry delays the others.
+pub const LARGE_ENTRY_TURN_MILLIS: u64 = 1_000;

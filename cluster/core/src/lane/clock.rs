@@ -25,10 +25,8 @@ use crate::broken;
 use crate::ids::{Instant, NodeId, Now, Time};
 use crate::machine::Machine;
 use crate::replica::Replica;
+use crate::timing::SKEW_MILLIS_MAX;
 
-/// A clock that differs from the cluster's median by more than this is skewed. A clock that jumps
-/// by more than this was set.
-pub(super) const SKEW_MILLIS_MAX: u64 = 500;
 /// The length of a sampling period. Readings of a peer's clock count for at most two periods.
 const PERIOD_MILLIS: u64 = 4_000;
 /// The number of peers that is needed to judge this node's clock.

@@ -10,11 +10,8 @@ use crate::batch::Outcome;
 use crate::ids::{Instant, NodeId};
 use crate::inbox::{Outputs, Progress, RemoteBatch};
 use crate::machine::Copies;
+use crate::timing::{LATE_MILLIS, SETTLE_MILLIS};
 
-/// A host's batches are late once it has answered none of them for this long.
-const LATE_MILLIS: u64 = 250;
-/// After a late batch is stored, the driver may need this long to withdraw its report.
-const WITHDRAWAL_MILLIS: u64 = 10_000;
 /// The maximum number of queues in a gap notice, which then has 128 KiB.
 const NOTICE_KEYS_MAX: usize = 1 << 14;
 
@@ -143,7 +140,7 @@ impl<T: Copy> RemoteBatches<T> {
             return;
         };
         if progress == Progress::Stored && was_late {
-            self.withdraws_until = now.plus_millis(WITHDRAWAL_MILLIS);
+            self.withdraws_until = now.plus_millis(SETTLE_MILLIS);
         }
         if progress == Progress::Stored && (!was_late || copies.is_empty()) {
             outputs.outcomes.push((ticket, Outcome::Stored));
@@ -186,7 +183,7 @@ mod tests {
         assert!(!batches.may_withdraw_report(at(900)));
         batches.finish(ids[1], Progress::Stored, at(900), &mut outputs);
         assert!(batches.may_withdraw_report(at(900)));
-        assert!(!batches.may_withdraw_report(at(900 + WITHDRAWAL_MILLIS)));
+        assert!(!batches.may_withdraw_report(at(900 + SETTLE_MILLIS)));
         assert_eq!(outputs.outcomes, [('a', Outcome::Stored)]);
         let reported = outputs
             .remote_batches

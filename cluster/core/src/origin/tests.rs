@@ -46,7 +46,7 @@ fn timeout_is_short_only_while_the_origin_is_urgent() {
     assert!(origin.push(batch(b"a"), 1));
     assert_eq!(sent(&mut origin, at(0)).len(), 1);
     origin.set_urgent(true);
-    assert_eq!(origin.deadline(), Some(at(URGENT_MILLIS).mono));
+    assert_eq!(origin.deadline(), Some(at(LATE_MILLIS).mono));
     origin.set_urgent(false);
     assert_eq!(origin.deadline(), Some(at(10_000).mono));
 }
@@ -277,7 +277,7 @@ fn repeated_reports_of_a_gap_resend_once_and_shorten_the_timeout() {
         assert_eq!(sent(&mut origin, at(0)).len(), expected);
         origin.gap(OriginId(7));
     }
-    assert_eq!(origin.deadline(), Some(at(SAME_GAP_MILLIS).mono));
+    assert_eq!(origin.deadline(), Some(at(QUICK_RETRY_MILLIS).mono));
 }
 
 #[test]
@@ -289,7 +289,7 @@ fn batch_whose_outcome_arrived_out_of_order_is_resent_soon() {
     assert_eq!(sent(&mut origin, at(0)).len(), 2);
     assert!(origin.outcome(OriginId(7), Seq(2), at(0)).is_none());
     assert!(origin.outcome(OriginId(7), Seq(1), at(0)).is_some());
-    let now = at(SAME_GAP_MILLIS);
+    let now = at(QUICK_RETRY_MILLIS);
     origin.expire(now.mono);
     assert_eq!(sent(&mut origin, now), [(Kind::Numbered, 7, 2, 1)]);
     assert_eq!(origin.deadline(), Some(now.mono.plus_millis(20_000)));

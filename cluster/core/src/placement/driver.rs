@@ -14,15 +14,13 @@ use crate::leadership::{self, Impediment, Reason};
 use crate::members::steps::{self, Step};
 use crate::members::{Directory, KEYS_SINCE, NodeState, OLDEST_CLUSTER_VERSION};
 use crate::rows::Transaction;
-use crate::timing::LEADERSHIP_KEPT_MILLIS;
+use crate::timing::{LEADERSHIP_KEPT_MILLIS, PROPOSE_AGAIN_MILLIS};
 
 /// The number of shards per leader node that change their members concurrently. The layout limits
 /// how many are copied.
 const MOVING_MAX: usize = 32;
 /// The maximum number of shards that one transaction assigns.
 const ASSIGNED_MAX: usize = 256;
-/// A proposal that has had no effect is repeated after this time.
-const PROPOSE_AGAIN_MILLIS: u64 = 3_000;
 /// The rate at which consumers move to other leaders. Their deliveries pause until a shard's claims
 /// are restored, which takes seconds if many large shards move together.
 const CONSUMERS_PER_MILLI: u64 = 15;

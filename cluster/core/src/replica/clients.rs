@@ -33,7 +33,7 @@ use crate::machine::{Machine, Malformed, ShardClient};
 use crate::peer_message::{ClientMessage, Mail, PeerMessage};
 use crate::rows::Version;
 use crate::send_buffer::joined;
-use crate::timing::DECLARE_DOWN_MILLIS;
+use crate::timing::{DECLARE_DOWN_MILLIS, QUICK_RETRY_MILLIS};
 
 use ack_delay::AckDelay;
 use arrivals::Arrival;
@@ -42,10 +42,6 @@ pub(super) use held_batches::HeldBatches;
 use input_list::InputList;
 use recent_entries::RecentEntries;
 
-/// The interval at which a node that was declared down is asked for a new claim.
-const CLAIM_REQUEST_MILLIS: u64 = 500;
-/// The interval at which a leader repeats its announcement to nodes that may have missed it.
-const ANNOUNCE_MILLIS: u64 = 1_000;
 /// While a shard has no leader, requests beyond this many waiting inputs get no response.
 const WAITING_MAX: usize = 1 << 20;
 /// Beyond this many waiting or unacknowledged inputs, the machine's client may shed new ones.
@@ -731,7 +727,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             let Some(incarnation) = incarnations.get(node).filter(|_| !is_gone(*node)) else {
                 continue;
             };
-            if asked.plus_millis(CLAIM_REQUEST_MILLIS) <= now {
+            if asked.plus_millis(QUICK_RETRY_MILLIS) <= now {
                 *asked = now;
                 let message = CLAIM_REVOKED;
                 let peer_message = PeerMessage::Client {

@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 
-use super::time::SKEW_MILLIS_MAX;
 use super::{Appended, Replica, State, StepResources};
 use crate::batch::{Batch, Header, Kind, Outcome};
 use crate::broken;
@@ -13,6 +12,7 @@ use crate::ids::{
 use crate::machine::Machine;
 use crate::peer_message::{Mail, PeerMessage};
 use crate::rows::Version;
+use crate::timing::SKEW_MILLIS_MAX;
 
 /// The maximum bytes of this node's batches that are in flight to a remote leader.
 const WINDOW_BYTES: usize = 8 << 20;

@@ -13,9 +13,8 @@ use bytes::Bytes;
 use crate::broken;
 use crate::ids::{Instant, Seq};
 use crate::send_buffer::Parts;
+use crate::timing::RETRY_MILLIS;
 
-/// The first retransmission timeout.
-const TIMEOUT_MILLIS: u64 = 1_000;
 /// The maximum number of times that the timeout doubles.
 const DOUBLINGS_MAX: u32 = 2;
 /// Further reports of the same gap are ignored for this long, because each item that was in flight
@@ -135,7 +134,7 @@ impl Sender {
     /// Runs the retransmission timer. Returns true if there is an item to transmit again.
     pub(crate) fn expire(&mut self, now: Instant) -> bool {
         let timeouts = self.timeouts;
-        let is_due = self.sent > 0 && self.sent_at.plus_millis(TIMEOUT_MILLIS << timeouts) <= now;
+        let is_due = self.sent > 0 && self.sent_at.plus_millis(RETRY_MILLIS << timeouts) <= now;
         if is_due {
             self.rewind();
             if !broken!("unbounded_retransmission") {

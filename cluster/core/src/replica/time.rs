@@ -10,9 +10,8 @@
 //! - A clock that was ahead does not affect shards that had no entry during that time.
 
 use crate::ids::{Instant, Now, Time};
+use crate::timing::SKEW_MILLIS_MAX;
 
-/// The tolerated clock skew between nodes. A shard that is ahead by less counts as being on time.
-pub(super) const SKEW_MILLIS_MAX: u64 = 500;
 /// The time of a shard that is ahead runs slower by one part in this many. One hour is caught up in
 /// 32 hours.
 const SLOWER: u64 = 32;

@@ -12,9 +12,8 @@ use std::ops::Range;
 use raft::prelude::Message;
 
 use crate::ids::{Instant, ReplicaId};
+use crate::timing::QUICK_RETRY_MILLIS;
 
-/// The initial time between two retransmissions.
-const TIMEOUT_MILLIS: u64 = 500;
 /// The maximum number of times that the timeout doubles without progress.
 const DOUBLINGS_MAX: u32 = 3;
 /// Retransmissions below this size are not delayed, because they cost little more than the
@@ -85,7 +84,7 @@ impl Sent {
             message.entries.truncate(1);
         }
         self.repeated = message.index..self.highest;
-        self.again_at = now.plus_millis(TIMEOUT_MILLIS << self.doublings);
+        self.again_at = now.plus_millis(QUICK_RETRY_MILLIS << self.doublings);
         true
     }
 }

@@ -14,15 +14,13 @@ use std::collections::{BTreeMap, VecDeque};
 
 use crate::ids::{Instant, ShardId};
 use crate::replica::RoundSize;
+use crate::timing::FAILOVER_MILLIS;
 
 /// The number of full chunks that a node without peers may have in flight. Each peer adds one,
 /// because it shares the work.
 const CHUNKS_MIN: usize = 3;
 /// The limit on copied body bytes in flight. Beyond it, no new round of chunks begins.
 const COPIED_BYTES_MAX: usize = 4 << 20;
-/// How long a round of chunks occupies the window at most, so that an unavailable shard does not
-/// block the others.
-const COUNTED_MILLIS: u64 = 2_000;
 
 #[derive(Debug, Default)]
 pub(crate) struct ChunkWindow {
@@ -46,7 +44,7 @@ impl ChunkWindow {
     pub(crate) fn begin(&mut self, shard: ShardId, size: RoundSize, now: Instant) {
         if size.work > 0 {
             self.in_flight
-                .insert(shard, (size, now.plus_millis(COUNTED_MILLIS)));
+                .insert(shard, (size, now.plus_millis(FAILOVER_MILLIS)));
         }
     }
 

@@ -18,9 +18,8 @@ use crate::lane::{DiskStatus, Lane};
 use crate::log::ReserveUse;
 use crate::machine::Machine;
 use crate::peer_message::{DiskReport, PeerMessage};
+use crate::timing::RETRY_MILLIS;
 
-/// How often an unchanged report is repeated, because messages between nodes can be lost.
-const REPORT_MILLIS: u64 = 1_000;
 /// A disk is slow if its syncs take this long, and this many times as long as those of the median
 /// of the other nodes. It stays slow until it is below half of either threshold.
 const SLOW_MICROS: u64 = 40_000;
@@ -154,7 +153,7 @@ impl Disks {
         let has_changed =
             essentials(&report) != essentials(before) || report.blocked != before.blocked;
         if has_changed || self.report_at <= now {
-            self.report_at = now.plus_millis(REPORT_MILLIS);
+            self.report_at = now.plus_millis(RETRY_MILLIS);
             let message = PeerMessage::Disk(report.clone());
             for node in peers.connected() {
                 if has_changed || free_space.is_none() {

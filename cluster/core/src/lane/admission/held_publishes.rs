@@ -6,10 +6,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use crate::batch::Batch;
 use crate::ids::{Instant, ShardId};
+use crate::timing::FAILOVER_MILLIS;
 
-/// Publishers are blocked once publishes have waited for this long. A leader with a full disk needs
-/// less time to transfer its leaderships.
-const BLOCK_AFTER_MILLIS: u64 = 2_000;
 /// Publishers are blocked immediately once this fraction of the byte limit is used.
 const BLOCK_AT_ONE_IN: usize = 16;
 
@@ -82,7 +80,7 @@ impl<T> HeldPublishes<T> {
     pub(crate) fn blocks_publishers(&self, bytes_limit: usize, now: Instant) -> bool {
         let oldest = self.batches.values().filter_map(VecDeque::front);
         let mut oldest = oldest.map(|it| &it.2).chain(self.broadcasts.values());
-        oldest.any(|since| since.plus_millis(BLOCK_AFTER_MILLIS) <= now)
+        oldest.any(|since| since.plus_millis(FAILOVER_MILLIS) <= now)
             || self.bytes > bytes_limit / BLOCK_AT_ONE_IN
     }
 }

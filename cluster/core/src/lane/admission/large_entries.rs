@@ -5,7 +5,7 @@
 //! therefore sent only when the previous one has an outcome and the entries queued behind it are on
 //! disk.
 //!
-//! Invariant: an unanswered entry blocks the others for at most [`TURN_MILLIS`].
+//! Invariant: an unanswered entry blocks the others for at most [`LARGE_ENTRY_TURN_MILLIS`].
 
 use std::collections::VecDeque;
 
@@ -14,9 +14,7 @@ use crate::ids::{Instant, ShardId};
 use crate::log::Position;
 use crate::machine::Machine;
 use crate::origin::LargeEntryState;
-
-/// The maximum time for which one large entry delays the others.
-const TURN_MILLIS: u64 = 1_000;
+use crate::timing::LARGE_ENTRY_TURN_MILLIS;
 
 #[derive(Debug, Default)]
 pub(crate) struct LargeEntryQueue {
@@ -73,11 +71,11 @@ impl LargeEntryQueue {
         if busy || self.persisted < self.sync_first {
             return None;
         }
-        let is_old = first.since.plus_millis(TURN_MILLIS) <= now;
+        let is_old = first.since.plus_millis(LARGE_ENTRY_TURN_MILLIS) <= now;
         let followed = self.waiting.iter().position(|it| it.followed);
         let at = followed.filter(|_| !is_old).unwrap_or(0);
         let next = self.waiting.remove(at)?.shard;
-        self.holder = Some((next, now.plus_millis(TURN_MILLIS)));
+        self.holder = Some((next, now.plus_millis(LARGE_ENTRY_TURN_MILLIS)));
         Some(next)
     }
 
@@ -151,9 +149,9 @@ mod tests {
         turns.persisted(end);
         assert_eq!(turns.next(at(3)), Some(three));
         turns.note(three, LargeEntryState::Released, end, at(3));
-        assert_eq!(turns.deadline(), Some(at(3 + TURN_MILLIS)));
+        assert_eq!(turns.deadline(), Some(at(3 + LARGE_ENTRY_TURN_MILLIS)));
         assert_eq!(
-            turns.next(at(3 + TURN_MILLIS)),
+            turns.next(at(3 + LARGE_ENTRY_TURN_MILLIS)),
             Some(two),
             "the turn has timed out"
         );

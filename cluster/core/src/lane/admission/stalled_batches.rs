@@ -20,12 +20,8 @@ use crate::lane::Lane;
 use crate::machine::Machine;
 use crate::peer_message::PeerMessage;
 use crate::rows::Version;
+use crate::timing::FAILOVER_MILLIS;
 
-/// How long a batch waits for disk space or definitions, which may have to arrive through a relay.
-const WAIT_MILLIS_MAX: u64 = 2_000;
-/// The further wait in which a leader that lacks definitions transfers its leadership, if another
-/// voter has them. The sender then resends the batch to the next leader.
-const TRANSFER_MILLIS: u64 = 2_000;
 const BYTES_MAX: usize = 64 << 20;
 
 #[derive(Debug, Default)]
@@ -63,7 +59,7 @@ impl StalledBatches {
             from,
             known,
             entry,
-            until: now.plus_millis(WAIT_MILLIS_MAX),
+            until: now.plus_millis(FAILOVER_MILLIS),
         });
     }
 
@@ -118,7 +114,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             self.leadership
                 .note_missing_definitions(batch.known, now.mono);
             if self.other_voter_has_definitions(shard, batch)
-                && now.mono < batch.until.plus_millis(TRANSFER_MILLIS)
+                && now.mono < batch.until.plus_millis(FAILOVER_MILLIS)
             {
                 return false;
             }

@@ -18,15 +18,7 @@ use crate::lane::DEFINITIONS;
 use crate::machine::Machine;
 use crate::members;
 use crate::rows::{Change, RowGap, Transaction, Version, WaitFor, Write};
-
-/// The wait for a node that only seems to be alive. It can add to the time of a failover.
-const RESPONSE_MILLIS: u64 = 250;
-/// The wait for a link or a relay to a node with a lease, and to any node after this node's start.
-const PATH_MILLIS: u64 = 3_000;
-/// The wait for a live node that has responded. Its snapshot can be large.
-const TRANSFER_MILLIS: u64 = 10_000;
-/// The interval at which a report is repeated until this node has applied it.
-const REPORT_MILLIS: u64 = 5_000;
+use crate::timing::{LATE_MILLIS, LINK_RESET_MILLIS, SETTLE_MILLIS, SLOW_RETRY_MILLIS};
 
 /// The fetches and reports that precede routing.
 #[derive(Debug, Default)]
@@ -136,21 +128,21 @@ impl<M: Machine, T: Copy> Definitions<'_, M, T> {
         let is_heard = self.peers.is_responsive(node);
         let millis = match (self.definitions_lease.is_granted_to(node), is_heard) {
             (false, false) => 0,
-            _ if has_responded => TRANSFER_MILLIS,
-            (true, _) => PATH_MILLIS,
-            (false, true) => RESPONSE_MILLIS,
+            _ if has_responded => SETTLE_MILLIS,
+            (true, _) => LINK_RESET_MILLIS,
+            (false, true) => LATE_MILLIS,
         };
         let due = self.row_catch_up.began.plus_millis(millis);
         match self.definitions_lease.started_at() {
             Some(started_at) if self.row_sync.copied_version(node) == Version(0) => {
-                due.max(started_at.plus_millis(PATH_MILLIS))
+                due.max(started_at.plus_millis(LINK_RESET_MILLIS))
             }
             _ => due,
         }
     }
 
     fn report_row_gaps(&mut self, now: Now) {
-        self.row_catch_up.report_at = now.mono.plus_millis(REPORT_MILLIS);
+        self.row_catch_up.report_at = now.mono.plus_millis(SLOW_RETRY_MILLIS);
         let state = &self.row_catch_up;
         let put = |gap: &RowGap| Write::Put {
             row: gap.key(),

@@ -30,9 +30,7 @@ use crate::log::Relocation;
 use crate::machine::Machine;
 use crate::peer_message::{PeerMessage, Transfer, TransferKind};
 use crate::rows::Rows;
-
-/// How long offers for a shard are ignored after its bodies did not fit on the disk.
-const DEFERRED_MILLIS: u64 = 3_000;
+use crate::timing::INSTALL_DEFERRED_MILLIS;
 
 /// This node's replicas that catch up from a checkpoint, or wait to do so.
 pub(crate) struct Installs<M> {
@@ -305,7 +303,7 @@ impl<M: Machine, T: Copy> Rebuild<'_, M, T> {
             replica: offer.replica,
             index: offer.index,
             bytes,
-            until: now.plus_millis(DEFERRED_MILLIS),
+            until: now.plus_millis(INSTALL_DEFERRED_MILLIS),
         };
         self.installs.deferred.insert(offer.shard, deferred);
         self.reply(offer, TransferKind::NoSpace);

@@ -16,6 +16,7 @@ use crate::lane::{leader_of, queue_at};
 use crate::log::{CorruptBody, Log};
 use crate::machine::{Bodies, Machine};
 use crate::peer_message::{BodyOf, Mail, PeerMessage, Transfer, TransferKind};
+use crate::timing::{LINK_RESET_MILLIS, REPAIR_AGAIN_MILLIS, RETRY_MILLIS};
 
 /// The index that marks a transfer message as a repair, which has no checkpoint.
 const NO_CHECKPOINT: Index = Index(u64::MAX);
@@ -23,13 +24,7 @@ const NO_CHECKPOINT: Index = Index(u64::MAX);
 const REQUESTS_MAX: usize = 64;
 /// The maximum number of disk reads in progress for other nodes' requests.
 const PEER_READS_MAX: usize = 64;
-/// The timeout of a request, which grows by one millisecond per `BYTES_PER_MILLI` of the body.
-const TIMEOUT_MILLIS: u64 = 1_000;
 const BYTES_PER_MILLI: u64 = 10_000;
-/// A body that no replica had is requested again after this time.
-const RETRY_MILLIS: u64 = 30_000;
-/// A node that has just connected may still be starting, so it is asked again after this time.
-const STARTING_MILLIS: u64 = 3_000;
 
 /// The repairs that this node has requested, and those that it serves.
 #[derive(Default)]
@@ -64,7 +59,7 @@ impl Repairs {
     pub(crate) fn node_connected(&mut self, now: Instant) {
         self.retry_at = self
             .retry_at
-            .map(|at| at.min(now.plus_millis(STARTING_MILLIS)));
+            .map(|at| at.min(now.plus_millis(LINK_RESET_MILLIS)));
     }
 
     /// Whether a corrupt body is waiting, and its repair can start.
@@ -89,7 +84,7 @@ impl RepairRequest {
         let Some(node) = self.asked else {
             return false;
         };
-        self.until = now.plus_millis(TIMEOUT_MILLIS + u64::from(self.body.len) / BYTES_PER_MILLI);
+        self.until = now.plus_millis(RETRY_MILLIS + u64::from(self.body.len) / BYTES_PER_MILLI);
         let request = TransferKind::PullBodies(vec![body_of(&self.body)]);
         mail.send(
             node,
@@ -197,7 +192,7 @@ impl<M: Machine, T: Copy> Rebuild<'_, M, T> {
             return None;
         }
         if !self.peers.is_empty() {
-            let retry_at = now.plus_millis(RETRY_MILLIS);
+            let retry_at = now.plus_millis(REPAIR_AGAIN_MILLIS);
             self.repairs.retry_at.get_or_insert(retry_at);
         }
         let is_new = self.shards.store.log.mark_body_lost(body);

@@ -19,18 +19,12 @@ use crate::ids::{Index, Instant, NodeId, ReplicaId, SegmentId, ShardId};
 use crate::lane::{queue_at, rows_at};
 use crate::machine::{Bodies, LiveRef, Machine};
 use crate::peer_message::{BodyOf, PeerMessage, Transfer, TransferKind, compression};
+use crate::timing::{QUICK_RETRY_MILLIS, SLOW_RETRY_MILLIS, TRANSFER_SILENCE_MILLIS};
 
-/// A transfer ends after this time without a request from its receiver.
-const SILENCE_MILLIS_MAX: u64 = 5_000;
-/// An offer without a response is repeated after this time.
-pub(crate) const OFFER_AGAIN_MILLIS: u64 = 500;
 /// Bytes of the checkpoint's file per response.
 pub(crate) const CHUNK_BYTES: u32 = 256 << 10;
 /// The maximum number of bodies per request.
 const BODIES_MAX: usize = 4096;
-/// The pause before a replica without disk space is offered the next checkpoint. It grows with the
-/// checkpoint's size, because each attempt writes one.
-const RETRY_MILLIS: u64 = 5_000;
 const RETRY_BYTES_PER_MILLI: u64 = 8 << 10;
 
 /// The checkpoints that this node sends to other nodes' replicas.
@@ -96,12 +90,13 @@ impl Sending {
     }
 
     fn has_timed_out(&self, now: Instant) -> bool {
-        self.requested_at.plus_millis(SILENCE_MILLIS_MAX) <= now || self.progress.has_stalled(now)
+        self.requested_at.plus_millis(TRANSFER_SILENCE_MILLIS) <= now
+            || self.progress.has_stalled(now)
     }
 
     /// When the next offer is due.
     fn offers_at(&self) -> Instant {
-        let again = |at: Instant| at.plus_millis(OFFER_AGAIN_MILLIS);
+        let again = |at: Instant| at.plus_millis(QUICK_RETRY_MILLIS);
         self.offered_at.map_or(Instant(0), again)
     }
 }
@@ -188,7 +183,7 @@ impl<M: Machine, T: Copy> Rebuild<'_, M, T> {
             .log
             .durable_checkpoint(shard)
             .map_or(0, |it| it.bytes);
-        let until = now.plus_millis(RETRY_MILLIS + bytes / RETRY_BYTES_PER_MILLI);
+        let until = now.plus_millis(SLOW_RETRY_MILLIS + bytes / RETRY_BYTES_PER_MILLI);
         self.transfers.delays.insert((shard, to), until);
     }
 

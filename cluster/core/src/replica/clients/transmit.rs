@@ -2,13 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use super::{ANNOUNCE_MILLIS, INPUT_BYTES, RemoteClient, Replica, body_references};
+use super::{INPUT_BYTES, RemoteClient, Replica, body_references};
 use crate::ids::{Incarnation, Instant, NodeId, Seq, Term};
 use crate::limits::Limits;
 use crate::machine::{Machine, ShardClient};
 use crate::peer_message::{ClientMessage, Mail, PeerMessage};
 use crate::replica::Window;
 use crate::send_buffer::SendBuffer;
+use crate::timing::RETRY_MILLIS;
 
 /// The largest factor for a channel's window. The channels of all shards share one send queue.
 const SCALE_MAX: usize = 4;
@@ -337,7 +338,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         else {
             return;
         };
-        self.remote_clients.announce_at = now.plus_millis(ANNOUNCE_MILLIS);
+        self.remote_clients.announce_at = now.plus_millis(RETRY_MILLIS);
         let node = self.origin.node();
         let members = self.consensus.members();
         // The host of unlogged queues announces itself with each keepalive.

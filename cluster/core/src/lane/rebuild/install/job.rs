@@ -13,13 +13,8 @@ use crate::log::{Log, Position, Relocation};
 use crate::machine::{Machine, Malformed};
 use crate::peer_message::{Transfer, TransferKind, compression};
 use crate::replica::{Head, Replica, State};
+use crate::timing::{DECLARE_DOWN_MILLIS, RETRY_MILLIS, SETTLE_MILLIS};
 
-/// A request without a response is repeated after this time.
-const REQUEST_TIMEOUT_MILLIS: u64 = 1_000;
-/// After this time without a response, another sender's offer is preferred.
-const PATIENT_MILLIS: u64 = 2_000;
-/// After this time without a response, the install is abandoned.
-const SILENCE_MILLIS_MAX: u64 = 10_000;
 /// No more bodies are requested while this many bytes wait for the disk.
 const PENDING_BYTES_MAX: u64 = 4 << 20;
 
@@ -236,7 +231,7 @@ impl<M: Machine> Install<M> {
     /// shard has the same bodies, so a new leader or checkpoint does not restart a long transfer.
     pub(super) fn survives(&mut self, offer: &Offered) -> bool {
         let source = self.source;
-        let is_silent = self.waits && self.heard.plus_millis(PATIENT_MILLIS) <= offer.now;
+        let is_silent = self.waits && self.heard.plus_millis(DECLARE_DOWN_MILLIS) <= offer.now;
         let is_deserted = is_silent && source.from != offer.from;
         if source.shard != offer.shard || offer.index < self.index {
             // If bodies were already fetched, the install waits for the shard's next leader instead
@@ -267,7 +262,7 @@ impl<M: Machine> Install<M> {
         // The install is abandoned if the old state applies more entries, because they may release
         // bodies that the new state shares.
         let follows_log = applied >= self.index || self.base.is_some_and(|base| base != applied);
-        let is_silent = self.waits && self.heard.plus_millis(SILENCE_MILLIS_MAX) <= now;
+        let is_silent = self.waits && self.heard.plus_millis(SETTLE_MILLIS) <= now;
         if follows_log || is_silent || self.losses != log.adopted_losses() {
             return Verdict::Abandon;
         }
@@ -319,7 +314,7 @@ impl<M: Machine> Install<M> {
 
     /// The request to send now, if any.
     pub(super) fn request(&mut self, log: &Log, now: Instant) -> Option<TransferKind> {
-        let again = self.asked.plus_millis(REQUEST_TIMEOUT_MILLIS) <= now;
+        let again = self.asked.plus_millis(RETRY_MILLIS) <= now;
         if (self.waits && !again) || now < self.rate.free_at {
             return None;
         }
@@ -364,11 +359,7 @@ impl<M: Machine> Install<M> {
             Phase::Comparing(_) => Some(Instant(0)),
             Phase::Syncing(_) | Phase::Saving { .. } => None,
             Phase::Bodies(_) if log.adopted_pending() >= PENDING_BYTES_MAX => None,
-            _ if self.waits => Some(
-                self.asked
-                    .plus_millis(REQUEST_TIMEOUT_MILLIS)
-                    .max(self.rate.free_at),
-            ),
+            _ if self.waits => Some(self.asked.plus_millis(RETRY_MILLIS).max(self.rate.free_at)),
             _ => Some(self.rate.free_at),
         }
     }

@@ -8,11 +8,11 @@
 use std::collections::VecDeque;
 
 use crate::ids::{Index, Instant, NodeId, ReplicaId, ShardId};
-use crate::lane::rebuild::transfer::OFFER_AGAIN_MILLIS;
 use crate::peer_message::{Transfer, TransferKind};
+use crate::timing::QUICK_RETRY_MILLIS;
 
 /// How long an offer stays valid, which is a little longer than the interval between offers.
-const VALID_MILLIS: u64 = OFFER_AGAIN_MILLIS + 100;
+const VALID_MILLIS: u64 = QUICK_RETRY_MILLIS + 100;
 
 /// An offer of a checkpoint.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

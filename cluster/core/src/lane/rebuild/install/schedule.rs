@@ -13,13 +13,11 @@ use std::collections::BTreeMap;
 
 use super::offers::Offered;
 use crate::ids::{Instant, ReplicaId, ShardId};
+use crate::timing::FOLLOW_UP_MILLIS;
 
 const INSTALLS_MAX: usize = 8;
 /// A large install overtakes another one only if that one has this many times as much left.
 const OVERTAKING_FACTOR: u64 = 4;
-/// An install that starts this soon after the replica's previous one is a follow-up: it fetches the
-/// messages that were written during the previous one.
-const FOLLOW_UP_MILLIS: u64 = 30_000;
 
 /// A summary of the installs in progress.
 #[derive(Clone, Copy, Debug)]

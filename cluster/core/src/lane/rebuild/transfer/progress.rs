@@ -5,10 +5,7 @@
 
 use crate::ids::Instant;
 use crate::peer_message::{BodyOf, TransferKind};
-
-/// A transfer ends after this time without progress. It exceeds the time for which a receiver waits
-/// for a response, so that a slow response does not end the transfer.
-const STALL_MILLIS_MAX: u64 = 15_000;
+use crate::timing::TRANSFER_STALL_MILLIS;
 
 /// The part of the state that a request is about.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -65,7 +62,7 @@ impl Progress {
     }
 
     pub(super) fn has_stalled(&self, now: Instant) -> bool {
-        self.made_at.plus_millis(STALL_MILLIS_MAX) <= now
+        self.made_at.plus_millis(TRANSFER_STALL_MILLIS) <= now
     }
 }
 
