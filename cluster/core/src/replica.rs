@@ -11,6 +11,7 @@ mod batch_references;
 mod checked;
 mod clients;
 pub mod head;
+mod logged;
 mod node_lease;
 mod offers;
 mod paced;
@@ -29,9 +30,7 @@ use bytes::Bytes;
 
 use crate::batch::{Batch, Header, Kind, Outcome};
 use crate::consensus::{Consensus, Entry, EntryKind, Members, Ready};
-use crate::ids::{
-    BodyLocation, Incarnation, Index, Instant, NodeId, Now, OriginId, ReplicaId, Seq,
-};
+use crate::ids::{Incarnation, Index, Instant, NodeId, Now, OriginId, ReplicaId, Seq};
 use crate::ids::{ShardId, Term, Time};
 use crate::limits::Limits;
 use crate::log::View;
@@ -44,8 +43,11 @@ use admission::AdmissionState;
 use batch_references::BatchReferences;
 use clients::{LocalClient, RemoteClients};
 pub use head::Head;
+use logged::Logged;
+pub(crate) use logged::RECORD_BYTES;
 use paced::PacedBatches;
 pub(crate) use paced::RoundSize;
+use proposals::Proposals;
 pub(crate) use reliable_channel::{Receiver, Sender, Window};
 use reopen::Reopening;
 pub(crate) use state::{Applied, State};
@@ -81,16 +83,6 @@ pub(crate) struct Budget {
     pub(crate) spent: u64,
 }
 
-/// An entry that is in the log and not applied yet.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Appended {
-    index: Index,
-    term: Term,
-    place: BodyLocation,
-    /// When the entry was appended. It is `None` for an entry that was found at startup.
-    at: Option<Instant>,
-}
-
 /// This node's part in one shard. If the node hosts no replica, `consensus` is vacant, and only the
 /// origin and the client are in use.
 pub(crate) struct Replica<M: Machine, T> {
@@ -108,11 +100,9 @@ pub(crate) struct Replica<M: Machine, T> {
     remote_clients: RemoteClients,
     /// The ticket of each pending entry of an unlogged shard, which needs no origin.
     tickets: VecDeque<(Index, T)>,
-    appended: VecDeque<Appended>,
+    pub(crate) logged: Logged,
     time: EntryTime,
-    proposals: Batch,
-    proposals_since: Option<Instant>,
-    urgent: bool,
+    pub(crate) proposals: Proposals,
     /// The batches on which this leader has made an admission decision.
     admission: AdmissionState,
     reopening: Reopening,
@@ -120,8 +110,6 @@ pub(crate) struct Replica<M: Machine, T> {
     unknown_origins: BTreeMap<NodeId, OriginId>,
     /// The other nodes whose transactions were applied, until the lane has told them.
     pub(crate) applied_senders: BTreeSet<NodeId>,
-    /// An entry was proposed in this step, so `proposals` can share its sync.
-    proposed_in_step: bool,
     /// The term in which the machine is leading. It is set once the term's first entry is applied.
     serving_term: Option<Term>,
     /// The leader of the highest term that this node knows, from Raft or from another node.
@@ -136,10 +124,6 @@ pub(crate) struct Replica<M: Machine, T> {
     is_behind: bool,
     /// The members as of an installed checkpoint, until Raft has learned of that checkpoint.
     installed: Option<Members>,
-    /// The last entry in this node's log or checkpoint that is known to be committed.
-    known_committed: Index,
-    /// The bytes that were applied since the commit index was last logged.
-    unrecorded_bytes: u64,
     /// The newest replica that was removed from this node. Outdated rows may still name it.
     last_removed: ReplicaId,
     /// The machine was called since its last flush.
@@ -164,7 +148,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             commit_micros: 0,
             budget: None,
             time: EntryTime::default(),
-            known_committed: state.applied().0,
+            logged: Logged::new(state.applied().0),
             state,
             consensus,
             client: LocalClient::new(node_lease::first_claim(origin.incarnation())),
@@ -174,13 +158,9 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             batch_references: BatchReferences::default(),
             remote_clients: RemoteClients::default(),
             tickets: VecDeque::new(),
-            appended: VecDeque::new(),
-            proposals: Batch::default(),
-            proposals_since: None,
-            urgent: false,
+            proposals: Proposals::default(),
             admission: AdmissionState::default(),
             reopening: Reopening::new(),
-            proposed_in_step: false,
             serving_term: None,
             newest_leader: None,
             reconciled: None,
@@ -188,7 +168,6 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             lacks_lease: false,
             is_behind: false,
             installed: None,
-            unrecorded_bytes: 0,
             last_removed: ReplicaId(0),
             needs_flush: false,
             last_active: Instant(0),
@@ -232,7 +211,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
     /// The header for a checkpoint of this replica.
     pub(crate) fn head(&self) -> Head {
         let consensus = &self.consensus;
-        let hard = self.recorded(consensus.hard());
+        let hard = self.logged.recorded(consensus.hard());
         self.state.head(consensus.replica(), hard, self.members())
     }
 
@@ -301,7 +280,11 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             let entry = self.within_budget(entry, time);
             any |= self.propose_batch(entry, time);
         }
-        if self.proposals_are_due(now.mono) {
+        if self.serving_term.is_some()
+            && self
+                .proposals
+                .are_due(self.consensus.is_unlogged(), now.mono)
+        {
             any |= self.propose_commands(now);
         }
         any
@@ -309,13 +292,8 @@ impl<M: Machine, T: Copy> Replica<M, T> {
 
     fn propose(&mut self, entry: Bytes) -> bool {
         let taken = self.consensus.propose(entry).is_ok();
-        self.proposed_in_step |= taken;
+        self.proposals.can_share_sync |= taken;
         taken
-    }
-
-    /// Ends the step. Later proposals can no longer share a sync with this step's entries.
-    pub(crate) fn end_step(&mut self) {
-        self.proposed_in_step = false;
     }
 
     fn next_time(&mut self, now: Now) -> Time {
@@ -328,11 +306,11 @@ impl<M: Machine, T: Copy> Replica<M, T> {
     }
 
     /// Raft's pending work. The caller appends its entries in order and reports each with
-    /// [`Self::appended`]. It then passes the committed entries to [`Self::apply`].
+    /// [`Logged::push`]. It then passes the committed entries to [`Self::apply`].
     pub(crate) fn ready(&mut self) -> Option<Ready> {
         let ready = self.consensus.ready();
         if ready.as_ref().is_some_and(|ready| ready.restored) {
-            self.appended.clear();
+            self.logged.forget_unapplied();
             // A later checkpoint may have been installed since this snapshot was announced.
             if self.consensus.members_at() >= self.state.applied().0 {
                 self.installed = None;
@@ -341,41 +319,17 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         ready
     }
 
-    /// Records the location of an appended entry, which replaces all entries from its index on.
-    pub(crate) fn appended(&mut self, entry: &Entry, place: BodyLocation, at: Instant) {
-        while self
-            .appended
-            .back()
-            .is_some_and(|last| last.index >= entry.index)
-        {
-            self.appended.pop_back();
-        }
-        self.appended.push_back(Appended {
-            index: entry.index,
-            term: entry.term,
-            place,
-            at: Some(at),
-        });
-    }
-
     /// Reports that all readies up to this [`Ready::number`] are on disk.
     pub(crate) fn on_persisted(&mut self, number: u64) {
         self.consensus.on_persisted(number);
-    }
-
-    /// The location of the next entry to apply.
-    pub(crate) fn next_location(&self) -> BodyLocation {
-        self.appended
-            .front()
-            .map_or_else(BodyLocation::default, |it| it.place)
     }
 
     /// Microseconds since the next entry to apply was appended. It is `None` unless this replica
     /// leads a logged shard.
     pub(crate) fn next_waited(&self, now: Instant) -> Option<u64> {
         let counts = self.serving_term.is_some() && !self.consensus.is_unlogged();
-        let next = self.appended.front().filter(|_| counts)?;
-        Some(now.micros_since(next.at?))
+        let at = self.logged.next_appended_at().filter(|_| counts)?;
+        Some(now.micros_since(at))
     }
 
     /// Applies a committed entry. If that completes batches of this node, it returns their tickets
@@ -388,15 +342,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         entry: &Entry,
         resources: &mut StepResources<'_, M::Effect>,
     ) -> Result<Option<(Tickets<T>, Outcome)>, Malformed> {
-        let appended = self
-            .appended
-            .pop_front()
-            .expect("appended before it is applied");
-        assert_eq!(
-            appended.index, entry.index,
-            "applied in the order of the log"
-        );
-        assert_eq!(appended.term, entry.term, "applied as it was appended");
+        let place = self.logged.pop(entry);
         let (installed, _) = self.state.applied();
         if entry.index <= installed {
             // The installed checkpoint already contains this entry. Raft received the log instead
@@ -408,15 +354,12 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             return Ok(None);
         }
         let applied = self.with_state(resources, |state, context| {
-            state.apply_at(entry, appended.place, context)
+            state.apply_at(entry, place, context)
         })?;
         if self.serving_term == Some(entry.term) && !self.consensus.is_alone() {
-            self.remote_clients
-                .recent_entries
-                .push(entry, appended.place);
+            self.remote_clients.recent_entries.push(entry, place);
         }
-        self.known_committed = entry.index;
-        self.unrecorded_bytes += entry.data.len() as u64;
+        self.logged.note_applied(entry);
         self.mark_applied(entry)?;
         Ok(self.after_apply(applied, entry, resources))
     }
@@ -586,9 +529,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         self.remote_clients = RemoteClients::default();
         self.admission.lead(None);
         self.lacks_lease = false;
-        self.proposals = Batch::default();
-        self.proposals_since = None;
-        self.urgent = false;
+        self.proposals.take();
         self.with(resources, |machine, context| machine.follow(context));
         true
     }
@@ -606,7 +547,8 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             self.with(resources, |machine, context| machine.flush(context));
             self.needs_flush = false;
             if may_serve && self.serving_term.is_some() && !self.machine().has_parked() {
-                self.remote_clients.flushed(self.proposals.is_empty());
+                self.remote_clients
+                    .flushed(self.proposals.commands.is_empty());
             }
         }
     }
@@ -635,7 +577,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
     /// The time at which this replica must run even without inputs.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         let takes = self.serving_term.is_some() && self.consensus.takes_proposals();
-        let proposals = self.proposals_deadline().filter(|_| takes);
+        let proposals = self.proposals.deadline().filter(|_| takes);
         let sends = self.origin.deadline();
         let machine = self.machine().deadline();
         let all = [proposals, sends, machine, self.ack_deadline()];
@@ -646,8 +588,8 @@ impl<M: Machine, T: Copy> Replica<M, T> {
     /// follower's unapplied entries do not count, because the shard continues without it.
     pub(crate) fn is_busy(&self) -> bool {
         let leads = self.consensus.leader_term().is_some();
-        let entries = leads && !self.appended.is_empty();
-        self.unanswered_bytes() > 0 || !self.proposals.is_empty() || entries
+        let entries = leads && self.logged.has_unapplied();
+        self.unanswered_bytes() > 0 || !self.proposals.commands.is_empty() || entries
     }
 
     /// The numbers of this node's batches that were ever accepted, and answered.
@@ -667,11 +609,6 @@ impl<M: Machine, T: Copy> Replica<M, T> {
 
     pub(crate) fn release_large_entry(&mut self) {
         self.origin.release_large_entry();
-    }
-
-    /// Makes the machine's waiting proposals urgent, for a shutdown.
-    pub(crate) fn flush_proposals(&mut self) {
-        self.urgent = true;
     }
 
     fn with<R>(
@@ -702,7 +639,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
                 .filter(|_| resources.now.mono < self.consensus.lease_until()),
             bodies: &mut resources.bodies,
             effects: resources.effects,
-            proposals: &mut self.proposals,
+            proposals: &mut self.proposals.commands,
             urgent: false,
             busy_shards: resources.busy_shards,
             pacing: Pacing {
@@ -713,11 +650,9 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             checkpoint,
         };
         let result = call(&mut self.state, &mut context);
-        self.urgent |= context.urgent;
+        let is_urgent = context.urgent;
+        self.proposals.note_call(is_urgent, resources.now.mono);
         self.needs_flush = true;
-        if self.proposals_since.is_none() && !self.proposals.is_empty() {
-            self.proposals_since = Some(resources.now.mono);
-        }
         result
     }
 }

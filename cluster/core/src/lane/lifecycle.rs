@@ -79,11 +79,11 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             self.shards
                 .rows
                 .iter_mut()
-                .for_each(Replica::flush_proposals);
+                .for_each(|it| it.proposals.is_urgent = true);
             self.shards
                 .queues
                 .iter_mut()
-                .for_each(Replica::flush_proposals);
+                .for_each(|it| it.proposals.is_urgent = true);
             self.shards.dirty.extend(self.shards.logged_shards());
         }
     }

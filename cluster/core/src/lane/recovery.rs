@@ -341,7 +341,7 @@ impl<M: Machine> Shard<M> {
         let consensus = Consensus::new(start).map_err(failed)?;
         let mut replica = Replica::new(self.state, consensus, origin);
         for (entry, place) in &self.tail {
-            replica.note_recovered_entry(entry.index, entry.term, *place);
+            replica.logged.push(entry, *place, None);
         }
         if alone {
             replica.campaign().map_err(failed)?;

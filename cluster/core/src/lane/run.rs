@@ -17,7 +17,7 @@ use crate::ids::{Instant, Now, ShardId, Term};
 use crate::inbox::Outputs;
 use crate::machine::{Machine, Malformed};
 use crate::peer_message::PeerMessage;
-use crate::replica::Replica;
+use crate::replica::{RECORD_BYTES, Replica};
 use crate::rows::{Committed, Rows, WaitFor};
 use crate::timing::FOLLOWER_IDLE_MILLIS;
 
@@ -266,7 +266,7 @@ pub(super) fn run_replica<M: Machine, T: Copy>(
     }
     has_backlog = has_backlog || process_ready(replica, store, now, out)?;
     store.applying.has_backlog |= has_backlog;
-    replica.end_step();
+    replica.proposals.can_share_sync = false;
     if (replica.has_paced() || !store.chunks.is_idle()) && !replica.has_round_in_flight() {
         store.chunks.end(replica.shard());
         if replica.has_paced_due(true) {
@@ -329,7 +329,7 @@ fn process_ready<M: Machine, T: Copy>(
         }
         for entry in &ready.committed {
             store.applying.bytes += entry.data.len();
-            let place = replica.next_location();
+            let place = replica.logged.next_location();
             if let Some(micros) = replica.next_waited(now.mono) {
                 replica.commit_micros = micros;
                 store.commits.add(micros);
@@ -345,7 +345,7 @@ fn process_ready<M: Machine, T: Copy>(
             if entry.kind != EntryKind::Normal {
                 // The commit is logged now, because the previous members may be gone by the next
                 // start. No other node could then confirm that this change was committed.
-                let hard = replica.recorded(replica.consensus().hard());
+                let hard = replica.logged.recorded(replica.consensus().hard());
                 store.append_hard_state(replica.shard(), hard);
             }
         }
@@ -369,14 +369,14 @@ fn append<M: Machine, T: Copy>(
     let hard = ready.hard;
     let hard = hard.filter(|_| !broken!("vote_not_synced"));
     if let Some(hard) = hard {
-        store.append_hard_state(shard, replica.recorded(hard));
+        store.append_hard_state(shard, replica.logged.recorded(hard));
     }
     for entry in &ready.entries {
         let place = store.append(shard, entry);
-        replica.appended(entry, place, now.mono);
+        replica.logged.push(entry, place, Some(now.mono));
     }
     if !ready.entries.is_empty()
-        && let Some(hard) = replica.commit_to_record()
+        && let Some(hard) = replica.commit_after(RECORD_BYTES)
     {
         store.append_hard_state(shard, hard);
     }

@@ -2,13 +2,11 @@
 
 use bytes::Bytes;
 
-use super::{Appended, Replica, State, StepResources};
-use crate::batch::{Batch, Header, Kind, Outcome};
+use super::{Logged, Replica, State, StepResources};
+use crate::batch::{Header, Kind, Outcome};
 use crate::broken;
 use crate::consensus::{Consensus, DurableState, Error, Members, Message, Settings, Start};
-use crate::ids::{
-    BodyLocation, Index, Instant, NodeId, Now, OriginId, ReplicaId, Seq, ShardId, Term,
-};
+use crate::ids::{Index, Instant, NodeId, Now, OriginId, ReplicaId, Seq, ShardId, Term};
 use crate::machine::Machine;
 use crate::peer_message::{Mail, PeerMessage};
 use crate::rows::Version;
@@ -16,8 +14,6 @@ use crate::timing::SKEW_MILLIS_MAX;
 
 /// The maximum bytes of this node's batches that are in flight to a remote leader.
 const WINDOW_BYTES: usize = 8 << 20;
-/// The commit index is logged again after this many bytes have been applied.
-const RECORD_BYTES: u64 = 1 << 20;
 
 impl<M: Machine, T: Copy> Replica<M, T> {
     /// Whether this node has a replica of the shard.
@@ -53,7 +49,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         }
         // No state of a removed replica is reused, even if the disk still has some.
         self.state = self.blank_state();
-        self.known_committed = Index(0);
+        self.logged = Logged::new(Index(0));
         self.consensus = Consensus::new(Start {
             replica: id,
             hard: DurableState::default(),
@@ -129,24 +125,11 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         self.forget(self.id());
         self.newest_leader = self.leader();
         self.consensus = Consensus::vacant();
-        self.appended.clear();
-        self.proposals = Batch::default();
-        self.proposals_since = None;
+        self.logged = Logged::new(Index(0));
+        self.proposals.take();
         self.installed = None;
-        self.known_committed = Index(0);
         let blank = self.blank_state();
         std::mem::replace(&mut self.state, blank)
-    }
-
-    /// Records an entry that was found in the log at startup and is not known to be committed.
-    pub(crate) fn note_recovered_entry(&mut self, index: Index, term: Term, place: BodyLocation) {
-        let at = None;
-        self.appended.push_back(Appended {
-            index,
-            term,
-            place,
-            at,
-        });
     }
 
     /// The shard and its last index, if the log has entries that are not known to be committed.
@@ -451,33 +434,15 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         }
     }
 
-    /// The hard state to log, if enough was applied since the commit index was last logged. The
-    /// next start can then apply those entries instead of keeping them in memory.
-    pub(crate) fn commit_to_record(&mut self) -> Option<DurableState> {
-        self.commit_after(RECORD_BYTES)
-    }
-
     /// The hard state to log if at least `bytes` were applied since the commit was last logged.
+    /// The next start can then apply those entries instead of keeping them in memory.
     pub(crate) fn commit_after(&mut self, bytes: u64) -> Option<DurableState> {
-        if self.unrecorded_bytes < bytes || self.consensus.is_alone() {
-            return None;
-        }
-        self.unrecorded_bytes = 0;
-        Some(self.recorded(self.consensus.hard()))
+        let is_due = !self.consensus.is_alone() && self.logged.take_unrecorded(bytes);
+        is_due.then(|| self.logged.recorded(self.consensus.hard()))
     }
 
     /// Records that the installed state is in a durable checkpoint.
     pub(crate) fn installed_is_saved(&mut self) {
-        self.known_committed = self.known_committed.max(self.applied().0);
-    }
-
-    /// The hard state as it is logged. Its commit index is the last entry that was applied from
-    /// this node's log, because no entry up to it can be replaced. Later committed entries may not
-    /// be written yet, and an installed state may differ from the log.
-    pub(crate) fn recorded(&self, hard: DurableState) -> DurableState {
-        DurableState {
-            commit: self.known_committed,
-            ..hard
-        }
+        self.logged.note_checkpoint(self.applied().0);
     }
 }

@@ -31,32 +31,57 @@ fn deadline(commands: &Batch, since: Instant) -> Instant {
     }
 }
 
-impl<M: Machine, T: Copy> Replica<M, T> {
-    pub(super) fn proposals_deadline(&self) -> Option<Instant> {
-        if is_deferred(&self.proposals) && broken!("deferred_without_deadline") {
+/// The commands of a leader's machine that wait for an entry.
+#[derive(Debug, Default)]
+pub(crate) struct Proposals {
+    pub(super) commands: Batch,
+    since: Option<Instant>,
+    pub(crate) is_urgent: bool,
+    /// An entry was proposed in this step, so the commands can share its sync.
+    pub(crate) can_share_sync: bool,
+}
+
+impl Proposals {
+    /// Notes that the machine may have added commands.
+    pub(super) fn note_call(&mut self, is_urgent: bool, now: Instant) {
+        self.is_urgent |= is_urgent;
+        if self.since.is_none() && !self.commands.is_empty() {
+            self.since = Some(now);
+        }
+    }
+
+    pub(super) fn take(&mut self) -> Batch {
+        (self.since, self.is_urgent) = (None, false);
+        std::mem::take(&mut self.commands)
+    }
+
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        if is_deferred(&self.commands) && broken!("deferred_without_deadline") {
             return None;
         }
-        Some(deadline(&self.proposals, self.proposals_since?))
+        Some(deadline(&self.commands, self.since?))
     }
 
-    pub(super) fn proposals_are_due(&self, now: Instant) -> bool {
-        !self.proposals.is_empty()
-            && self.serving_term.is_some()
-            && (self.urgent
-                || self.proposed_in_step && !is_deferred(&self.proposals)
-                || self.consensus.is_unlogged()
-                || self.proposals.len() >= BYTES_MAX
-                || self.proposals_deadline().is_some_and(|at| at <= now))
+    pub(super) fn are_due(&self, is_unlogged: bool, now: Instant) -> bool {
+        !self.commands.is_empty()
+            && (self.is_urgent
+                || self.can_share_sync && !is_deferred(&self.commands)
+                || is_unlogged
+                || self.commands.len() >= BYTES_MAX
+                || self.deadline().is_some_and(|at| at <= now))
     }
+}
 
+impl<M: Machine, T: Copy> Replica<M, T> {
     pub(super) fn propose_urgent(&mut self, now: Now) -> bool {
-        let urgent = self.urgent && self.serving_term.is_some() && !self.proposals.is_empty();
-        urgent && self.propose_commands(now)
+        let is_urgent = self.proposals.is_urgent && !self.proposals.commands.is_empty();
+        is_urgent && self.serving_term.is_some() && self.propose_commands(now)
     }
 
     /// Proposes the waiting commands if the next batch may depend on them.
     pub(super) fn propose_prerequisites(&mut self, time: Time) -> bool {
-        let is_needed = self.proposals.has_prerequisite() && !broken!("publish_overtakes_create");
+        let is_needed =
+            self.proposals.commands.has_prerequisite() && !broken!("publish_overtakes_create");
         is_needed && self.serving_term.is_some() && self.propose_commands_at(time)
     }
 
@@ -71,10 +96,8 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         if !self.consensus.takes_proposals() {
             return false;
         }
-        let batch = std::mem::take(&mut self.proposals);
+        let batch = self.proposals.take();
         self.remote_clients.sealed(self.origin.node());
-        self.urgent = false;
-        self.proposals_since = None;
         self.propose(sealed(batch, time))
     }
 }

@@ -49,7 +49,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         members: Members,
         settings: Settings,
     ) -> Result<(), Error> {
-        self.appended.clear();
+        self.logged.forget_unapplied();
         self.consensus = Consensus::new(Start {
             replica: self.id(),
             hard: DurableState {
