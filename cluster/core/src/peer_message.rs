@@ -142,7 +142,7 @@ pub enum PeerMessage {
         incarnation: Incarnation,
         message: ClientMessage,
     },
-    /// A chunk of the sender's unlogged rows (`lane::local_rows`).
+    /// A chunk of the sender's unlogged rows (`lane::definitions::local_rows`).
     Rows(RowChunk),
     /// Acknowledges a feed's chunks up to `received`, and with them all rows up to `version`.
     /// `resend` requests a retransmission.

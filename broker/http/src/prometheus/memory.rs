@@ -10,7 +10,7 @@ use warren_cluster_core::ids::ShardId;
 use super::Scrape;
 use super::text::{Text, gauge};
 
-// These estimates follow from the sizes of the records (decisions 0170 and 0171).
+// These estimates follow from the sizes of the records (decisions 0085 and 0171).
 /// The definitions of a queue with two bindings, which are three rows.
 const QUEUE_DEFINITION_BYTES: u64 = 250;
 const ROW_BYTES: u64 = QUEUE_DEFINITION_BYTES / 3;

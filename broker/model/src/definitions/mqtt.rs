@@ -40,7 +40,7 @@ const RETAINED: &[u8] = b"amq.mqtt.retained";
 /// The name of a session store ends with its number, in these digits and without a leading zero.
 const DIGITS: &[u8; 16] = b"0123456789abcdef";
 
-/// The number of a vhost's session stores (decision 0173).
+/// The number of a vhost's session stores (decision 0122).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StoreLayout {
     /// The layout of a vhost that had stores or session queues before version 0.5.0.

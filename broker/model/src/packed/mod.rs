@@ -1,5 +1,5 @@
 //! Persistent collections that store their entries as compressed bytes, for indexes with millions
-//! of entries (decision 0170). They exist only in memory, so their formats can change.
+//! of entries (decision 0085). They exist only in memory, so their formats can change.
 
 pub(crate) mod codec;
 mod map;

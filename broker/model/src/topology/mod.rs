@@ -10,7 +10,7 @@
 //! - Every vhost has the predeclared exchanges, which have no rows.
 //! - An exchange's `generation` changes whenever its own routing changes, and is never reused for
 //!   an exchange of the same name.
-//! - An ordinary queue or binding has no allocation of its own (decision 0170).
+//! - An ordinary queue or binding has no allocation of its own (decision 0085).
 
 use std::hash::BuildHasher;
 use std::sync::{Arc, OnceLock};

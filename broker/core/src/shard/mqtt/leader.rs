@@ -310,7 +310,7 @@ impl Shard {
         context.urgent = true;
     }
 
-    /// Whether a request can wait for the shard's next entry (decision 0173).
+    /// Whether a request can wait for the shard's next entry (decision 0122).
     fn is_deferrable(&self, input: &MqttInput) -> bool {
         match &input.request {
             MqttRequest::Update(steps) => steps.iter().all(PacketStep::is_deferrable),

@@ -1,4 +1,4 @@
-//! Staged scenarios for the deferred commands of a new MQTT session (decision 0173).
+//! Staged scenarios for the deferred commands of a new MQTT session (decision 0122).
 
 use warren_broker_core::protocol::Protocol;
 
