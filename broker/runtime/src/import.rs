@@ -95,8 +95,8 @@ pub enum ImportError {
     #[error("{}", .0.message())]
     NotAllowed(Status),
     #[error(
-        "the import conflicted with concurrent changes {TRIES} times in a row; run the import again, \
-         because publishes may be waiting for the rest of it"
+        "the import conflicted with concurrent changes {TRIES} times in a row; run the import \
+         again, because publishes may be waiting for the rest of it"
     )]
     Contended,
     #[error("cannot import the definitions: {0}")]

@@ -14,6 +14,7 @@ pub mod consensus;
 pub mod dedup;
 mod footprint;
 pub mod ids;
+mod impediment;
 pub mod inbox;
 pub mod lane;
 pub mod latencies;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::consensus::Members;
 use crate::ids::{Index, NodeId, ReplicaId, ShardId, Term};
-use crate::leadership::{Impediment, Reason};
+use crate::impediment::{Impediment, Reason};
 use crate::machine::RoundTrips;
 
 /// A shard as this node knows it.

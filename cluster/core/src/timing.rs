@@ -125,9 +125,6 @@ pub const LEADERSHIP_KEPT_MILLIS: [u64; 5] = [5_000, 5_000, 20_000, 80_000, 300_
 
 /// A publish that waits for this long is a critical problem.
 pub const STALLED_PUBLISH_MILLIS: u64 = 5_000;
-/// A node whose disk has hung for this long disconnects the clients that wait for its definitions,
-/// so that they move to another node.
-pub const RELEASE_CLIENTS_MILLIS: u64 = 7_000;
 
 /// A body that no replica had is requested again after this time.
 pub const REPAIR_AGAIN_MILLIS: u64 = 30_000;

@@ -45,8 +45,8 @@ use std::ops::DerefMut;
 use std::sync::Arc;
 
 use warren_cluster_core::ids::{NodeId, ShardId, Term};
+use warren_cluster_core::inbox::LeaderChange;
 use warren_cluster_core::inbox::{Corruption, Inbox, Input, Outputs};
-use warren_cluster_core::leadership::LeaderChange;
 use warren_cluster_core::rows::{Change, Version};
 
 use crate::auth::external::Inquiry;

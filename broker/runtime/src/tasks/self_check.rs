@@ -22,7 +22,7 @@ impl SelfCheck {
         if stale != self.stale {
             self.stale = stale;
             let text = if stale && lane.disk_wait_millis() > HUNG_DISK_MILLIS {
-                "cannot store definitions, because its disk does not respond: publishers are blocked"
+                "cannot store definitions on its hung disk: publishers are blocked"
             } else if stale {
                 "cannot reach the definitions leader: publishers are blocked"
             } else {

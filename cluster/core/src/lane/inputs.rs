@@ -24,10 +24,8 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         inputs: &mut Inbox<M::Input, T>,
         outputs: &mut Outputs<M::Effect, T>,
     ) -> Result<(), Error> {
-        let mut budget = StepBudget::new(
-            &self.shards.store.limits,
-            self.shards.store.applying.begin_step(),
-        );
+        let store = &mut self.shards.store;
+        let mut budget = StepBudget::new(&store.limits, store.applying.begin_step());
         while let Some(input) = inputs.pop(&mut budget) {
             match input {
                 Input::Propose {
@@ -62,43 +60,64 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                     envelope,
                     at,
                 } => self.receive(Arrival { from, class, at }, &envelope, now, outputs),
-                Input::Connected { node } => self.set_link(node, true, now.mono),
-                Input::Disconnected { node } => self.set_link(node, false, now.mono),
-                Input::LinkRetransmitting { node } => self.peers.note_retransmission(node),
-                Input::AddReplica { shard, replica } => {
-                    Rebuild::of(self).add_replica(shard, replica)?
-                }
-                Input::RemoveReplica { shard, replica } => {
-                    Rebuild::of(self).remove_replica(shard, replica)
-                }
-                Input::Recover(recovery) => Rebuild::of(self).recover_shard(recovery, now)?,
-                Input::ChangeMembers { shard, changes } => {
-                    self.shards.change_members(shard, &changes)
-                }
-                Input::TransferLeadership { shard, to, reason } => {
-                    self.transfer_leadership(shard, to, reason, now, outputs);
-                }
-                Input::Reconciled { shard, term } => self.shards.finish_reconciling(shard, term),
-                Input::Reconciling(at) => {
-                    self.reconciler.continue_reconciling(&mut self.shards, at)
-                }
-                Input::Check(page) => self.shards.check_page(&page),
-                Input::RecheckAll => self.shards.recheck_all(),
-                Input::Fence { node, incarnation } => {
-                    self.row_sync.fence(node, incarnation, outputs);
-                }
-                Input::NewIncarnation { incarnation } => {
-                    Definitions::of(self).begin_incarnation(incarnation, now.mono);
-                }
-                Input::Post { to, bytes } => self.post(to, bytes, outputs),
-                Input::MemoryAlarm { memory } => Admission::of(self).set_memory_alarm(memory),
-                Input::Defragment { bytes } => self.shards.store.log.defragment_memory(bytes),
-                Input::FreeDisk { bytes } => self.set_free_disk(bytes),
-                Input::FreeDiskLimit { bytes } => self.shards.store.log.set_free_disk_limit(bytes),
-                Input::Erase { file } => self.shards.erase(file),
-                Input::AnnounceStop => self.announce_stop(),
-                Input::Stop => self.begin_shutdown(),
+                rare => self.handle_rare_input(rare, now, outputs)?,
             }
+        }
+        Ok(())
+    }
+
+    /// Handles the inputs that concern the node or its shards, instead of clients.
+    fn handle_rare_input(
+        &mut self,
+        input: Input<M::Input, T>,
+        now: Now,
+        outputs: &mut Outputs<M::Effect, T>,
+    ) -> Result<(), Error> {
+        match input {
+            Input::Connected { node } => self.set_link(node, true, now.mono),
+            Input::Disconnected { node } => self.set_link(node, false, now.mono),
+            Input::LinkRetransmitting { node } => self.peers.note_retransmission(node),
+            Input::AddReplica { shard, replica } => {
+                Rebuild::of(self).add_replica(shard, replica)?;
+            }
+            Input::RemoveReplica { shard, replica } => {
+                Rebuild::of(self).remove_replica(shard, replica);
+            }
+            Input::Recover(recovery) => Rebuild::of(self).recover_shard(recovery, now)?,
+            Input::ChangeMembers { shard, changes } => {
+                self.shards.change_members(shard, &changes);
+            }
+            Input::TransferLeadership { shard, to, reason } => {
+                self.transfer_leadership(shard, to, reason, now, outputs);
+            }
+            Input::Reconciled { shard, term } => self.shards.finish_reconciling(shard, term),
+            Input::Reconciling(at) => {
+                self.reconciler.continue_reconciling(&mut self.shards, at);
+            }
+            Input::Check(page) => self.shards.check_page(&page),
+            Input::RecheckAll => self.shards.recheck_all(),
+            Input::Fence { node, incarnation } => {
+                self.row_sync.fence(node, incarnation, outputs);
+            }
+            Input::NewIncarnation { incarnation } => {
+                Definitions::of(self).begin_incarnation(incarnation, now.mono);
+            }
+            Input::Post { to, bytes } => self.post(to, bytes, outputs),
+            Input::MemoryAlarm { memory } => Admission::of(self).set_memory_alarm(memory),
+            Input::Defragment { bytes } => self.shards.store.log.defragment_memory(bytes),
+            Input::FreeDisk { bytes } => self.set_free_disk(bytes),
+            Input::FreeDiskLimit { bytes } => self.shards.store.log.set_free_disk_limit(bytes),
+            Input::Erase { file } => self.shards.erase(file),
+            Input::AnnounceStop => self.announce_stop(),
+            Input::Stop => self.begin_shutdown(),
+            Input::Propose { .. }
+            | Input::Machine { .. }
+            | Input::Series(_)
+            | Input::Transact { .. }
+            | Input::FetchRows { .. }
+            | Input::Disk(_)
+            | Input::Tick
+            | Input::Received { .. } => unreachable!("`handle_inputs` takes these"),
         }
         Ok(())
     }

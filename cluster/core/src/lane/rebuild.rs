@@ -11,8 +11,10 @@ use super::definitions::reconcile::Reconciler;
 use super::peers::Peers;
 use super::shards::Shards;
 use super::{Error, Lane, queue_at, rows_at};
-use crate::ids::{ReplicaId, ShardId};
+use crate::ids::{Instant, NodeId, ReplicaId, ShardId};
+use crate::inbox::Outputs;
 use crate::machine::Machine;
+use crate::peer_message::Transfer;
 use install::Installs;
 use remove_replica::ReplicaRemovals;
 use repair::Repairs;
@@ -47,6 +49,23 @@ impl<'a, M: Machine, T> Rebuild<'a, M, T> {
 }
 
 impl<M: Machine, T: Copy> Rebuild<'_, M, T> {
+    pub(super) fn receive(
+        &mut self,
+        (from, shard): (NodeId, ShardId),
+        transfer: Transfer,
+        now: Instant,
+        outputs: &mut Outputs<M::Effect, T>,
+    ) {
+        self.shards.dirty.insert(shard);
+        if repair::is_repair(&transfer) {
+            self.receive_repair_message(from, shard, transfer);
+        } else if transfer.is_of_sender() {
+            self.receive_from_sender(from, shard, transfer, now, outputs);
+        } else {
+            self.receive_transfer_request(from, shard, transfer, now);
+        }
+    }
+
     /// Creates an empty replica, unless this node has one. If the shard's previous replica is still
     /// being removed, the new one is created afterwards.
     pub(super) fn add_replica(&mut self, shard: ShardId, replica: ReplicaId) -> Result<(), Error> {

@@ -6,7 +6,6 @@ use super::admission::Admission;
 use super::admission::space::Space;
 use super::peers::{Arrival, Delivery};
 use super::rebuild::Rebuild;
-use super::rebuild::repair::is_repair;
 use super::remote_queues::Hosts;
 use super::run::transaction_result;
 use super::shards::Shards;
@@ -90,7 +89,9 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         now: Now,
         outputs: &mut Outputs<M::Effect, T>,
     ) {
-        let exceeds_disk = matches!(&message, PeerMessage::Raft(it) if Admission::of(self).drops_entries(shard, it));
+        let mut admission = Admission::of(self);
+        let exceeds_disk =
+            matches!(&message, PeerMessage::Raft(it) if admission.drops_entries(shard, it));
         if (!self.lifecycle.replicates() && is_replication(&message)) || exceeds_disk {
             return;
         }
@@ -100,15 +101,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 PeerMessage::Raft(message)
             }
             PeerMessage::Transfer(transfer) => {
-                self.shards.dirty.insert(shard);
-                if is_repair(&transfer) {
-                    Rebuild::of(self).receive_repair_message(from, shard, transfer);
-                } else if transfer.is_of_sender() {
-                    Rebuild::of(self).receive_from_sender(from, shard, transfer, now.mono, outputs);
-                } else {
-                    Rebuild::of(self).receive_transfer_request(from, shard, transfer, now.mono);
-                }
-                return;
+                return Rebuild::of(self).receive((from, shard), transfer, now.mono, outputs);
             }
             PeerMessage::Handover { term, reason } if shard.0 <= self.shards.options.shards => {
                 return self.leadership.note_handover(shard, term, reason);
@@ -147,7 +140,10 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             self.stalled.push((from, shard), batch, now.mono);
             return;
         }
-        let has_capacity = matches!(&message, PeerMessage::Propose { entry, .. } if Admission::of(self).admit(shard, entry));
+        let has_capacity = match &message {
+            PeerMessage::Propose { entry, .. } => Admission::of(self).admit(shard, entry),
+            _ => false,
+        };
         self.pass_to_replica(from, shard, message, has_capacity, now, outputs);
     }
 

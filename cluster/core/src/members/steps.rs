@@ -81,6 +81,17 @@ pub fn next(
         let has_majority = has_majority_after(&changes, status, is_reachable);
         return has_majority.then_some(Step::Change(changes));
     }
+    choose_leader(wanted, status, reachable, known)
+}
+
+/// The transfer that remains once the members match the shard's row.
+fn choose_leader(
+    wanted: &Replicas,
+    status: &ShardStatus,
+    reachable: &BTreeSet<NodeId>,
+    known: Known<'_>,
+) -> Option<Step> {
+    let me = status.replica?;
     let known = |node| match node == me.node() || reachable.contains(&node) {
         true => known(node),
         false => Some(Impediment::Unreachable),

@@ -16,7 +16,7 @@ use std::task::Waker;
 use std::thread::Thread;
 use std::time::Duration;
 
-use warren_cluster_core::ids::{Incarnation, Instant, NodeId, ShardId};
+use warren_cluster_core::ids::{Incarnation, Instant, NodeId, Now, ShardId};
 use warren_cluster_core::inbox::{Inbox, Input, Outputs};
 use warren_cluster_core::lane::{Lane, ShardStatus, WALL_CLOCK_GAIN_MILLIS};
 use warren_cluster_core::log::disk::{Completion, Op};
@@ -464,17 +464,7 @@ where
             self.peers.post(&mut mail);
             driver.outputs.mail = mail;
         }
-        let definitions_valid_until = driver.lane.definitions_valid_until().0;
-        self.definitions_valid_until
-            .store(definitions_valid_until, Ordering::Release);
-        self.wall_ahead.store(wall_ahead(now), Ordering::Release);
-        // This is published after the sink has received the step's outputs.
-        let paused_after = driver.lane.paused_after().0;
-        self.paused_after.store(paused_after, Ordering::Release);
-        let off = driver.lane.clock_skew_millis().unwrap_or(0);
-        self.clock_off.store(off, Ordering::Relaxed);
-        let disk_wait = driver.lane.disk_wait_millis(now.mono);
-        self.disk_wait_millis.store(disk_wait, Ordering::Relaxed);
+        self.publish_times(driver, now);
         self.publish_progress(driver);
         driver.outputs.clear();
         let ended = self.clock.mono();
@@ -492,6 +482,20 @@ where
             handled,
             disk_threads: disk_threads.unwrap_or_default(),
         }
+    }
+
+    /// This must follow the call that gives the step's outputs to the sink.
+    fn publish_times(&self, driver: &Driver<M, T>, now: Now) {
+        let definitions_valid_until = driver.lane.definitions_valid_until().0;
+        self.definitions_valid_until
+            .store(definitions_valid_until, Ordering::Release);
+        self.wall_ahead.store(wall_ahead(now), Ordering::Release);
+        let paused_after = driver.lane.paused_after().0;
+        self.paused_after.store(paused_after, Ordering::Release);
+        let off = driver.lane.clock_skew_millis().unwrap_or(0);
+        self.clock_off.store(off, Ordering::Relaxed);
+        let disk_wait = driver.lane.disk_wait_millis(now.mono);
+        self.disk_wait_millis.store(disk_wait, Ordering::Relaxed);
     }
 
     fn stop_for(&self, error: &warren_cluster_core::lane::Error) -> ! {

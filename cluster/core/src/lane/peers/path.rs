@@ -1,8 +1,8 @@
 //! Chooses the route to one peer: the direct link, or a relay.
 //!
 //! A *round* sends the same probe on several routes, and compares their responses. It begins when
-//! the link is silent, or when the work on the current route is overdue ([`super::flow`]). The probe
-//! then takes the connection of that work.
+//! the link is silent, or when the work on the current route is overdue ([`super::flow`]). The
+//! probe then takes the connection of that work.
 //!
 //! Invariants:
 //! - A relay is chosen only if it has carried a response that the current route has not. A peer
@@ -81,7 +81,7 @@ impl Path {
         self.is_linked && is_within(DECLARE_DOWN_MILLIS, self.link_heard_at, now)
     }
 
-    /// Whether a relay has just been in use because a working link failed, or packet loss stalls it.
+    /// Whether a working link has just needed a relay, or packet loss stalls it.
     pub(super) fn has_failed(&self, now: Instant) -> bool {
         (self.probation_millis > 0 && now < self.relayed_at.plus_millis(DECLARE_DOWN_MILLIS))
             || (self.via.is_none() && self.is_overdue() && self.is_lossy(now))

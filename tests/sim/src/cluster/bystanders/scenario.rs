@@ -108,14 +108,20 @@ pub(super) fn clients(rng: &mut Rng, hosts: usize, faults: &[Fault]) -> Vec<Clie
             add(Role::Dashboard, any(rng, &SUBSCRIBERS), host);
         }
     }
-    if let Some(fault) = faults.iter().find(|it| it.kind == Kind::StalledSubscriber) {
+    let needs_large_messages = |it: &&Fault| {
+        matches!(
+            it.kind,
+            Kind::StalledSubscriber | Kind::SlowLink | Kind::BlackHole
+        )
+    };
+    if let Some(fault) = faults.iter().find(needs_large_messages) {
         // AMQP 1.0 would report the messages as unroutable while the viewer reconnects.
         let protocol = any(rng, &[Protocol::Amqp091, Protocol::Mqtt, Protocol::Stomp]);
-        add(
-            Role::Camera,
-            (protocol, Queue::Durable),
-            any(rng, &all_hosts),
-        );
+        let host = match fault.kind {
+            Kind::StalledSubscriber => any(rng, &all_hosts),
+            _ => fault.peer,
+        };
+        add(Role::Camera, (protocol, Queue::Durable), host);
         add(Role::Viewer, any(rng, &SUBSCRIBERS), fault.host);
     }
     if rng.permille(300) {

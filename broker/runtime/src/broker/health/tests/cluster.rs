@@ -1,9 +1,10 @@
 //! Findings about nodes, shards, disks and backups.
 
-use warren_cluster_core::lane::{CatchUp, Failures, PeerStatus};
+use warren_cluster_core::lane::{CatchUp, Failures, PeerStatus, Wait, WaitCause};
 
 use super::super::assess::GRACE_MS;
 use super::super::restarts::RESTART_MS;
+use super::super::waits::StalledPublish;
 use super::*;
 
 fn states(health: &Health) -> String {
@@ -356,4 +357,21 @@ fn node_is_restarting_for_a_limited_time_after_a_graceful_shutdown_but_not_after
             assert_eq!(restarts(&mut world, 0), uptime_ms == 0);
         }
     }
+}
+
+#[test]
+fn long_wait_is_reported_once_with_its_cause() {
+    let wait = |millis| Wait {
+        shard: ShardId(1),
+        millis,
+        cause: WaitCause::Route(NodeId(2)),
+    };
+    assert!(StalledPublish::of(wait(4_999)).is_none());
+    let mut world = World::new();
+    world.node(3).stalled_publish = StalledPublish::of(wait(6_000));
+    let findings = &world.after(0).findings;
+    assert_eq!(kinds(findings), "publishes-stalled=n3");
+    assert!(findings[0].cause.contains("route to its leader n2"));
+    (world.node(3).is_behind, world.node(3).disk_wait_ms) = (true, 6_000);
+    assert_eq!(kinds(&world.after(GRACE_MS).findings), "disk-hung=n3");
 }
