@@ -70,7 +70,7 @@ impl Backoff {
     }
 
     /// Notes new leaderships. Forgets old transfers, and those whose return has another
-    /// explanation: a restart, a known fault, a new preferred leader or a replica that must move.
+    /// explanation: a restart, a new preferred leader or a replica that must move.
     pub(super) fn review(&mut self, view: &View<'_>, now: Time) {
         let before = std::mem::take(&mut self.led);
         for status in view.led {
@@ -83,12 +83,9 @@ impl Backoff {
             let age_millis = now.0.saturating_sub(transfer.at.0);
             let row = view.directory.replicas.get(shard);
             let voters = row.map_or(&[][..], |it| &it.value.voters);
-            let led = view.led.iter().filter(|it| it.shard == *shard);
-            let mut impaired = led.flat_map(|it| it.health.impaired());
             let is_unexplained = view.reachable.contains(&transfer.to)
                 && voters.first().is_some_and(|it| it.node() == transfer.to)
-                && voters.iter().any(|it| it.node() == view.node)
-                && !impaired.any(|it| it.node() == transfer.to);
+                && voters.iter().any(|it| it.node() == view.node);
             let is_pending = self.led.get(shard).is_some_and(|it| it.0 == transfer.term);
             (is_unexplained && age_millis < FAILURE_WINDOW_MILLIS)
                 || ((is_pending || transfer.was_urgent) && age_millis < SETTLE_MILLIS)

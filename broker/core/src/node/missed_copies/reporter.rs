@@ -179,15 +179,21 @@ impl Reporter {
 
     /// Writes the next report, or deletes the pending reports if no batch needs them.
     pub(super) fn write(&mut self, node: NodeId, step: &mut Step<'_>) {
-        if mem::take(&mut self.has_failed) || self.in_flight.is_some() {
+        if mem::take(&mut self.has_failed) {
             return;
         }
-        let Some(status) = self.waiting.values().map(|it| it.status).max() else {
-            if self.confirmed.is_empty() {
-                self.pending.clear();
-                let reports = mem::take(&mut self.pending_reports);
-                step.follow_ups.extend(report::deletions(&reports));
+        if self.waiting.is_empty() && self.confirmed.is_empty() {
+            // The deletion also follows a report in flight. If this node's disk hangs, that report
+            // commits without this node learning of it.
+            if let Some((Status::Pending, queues)) = &mut self.in_flight {
+                queues.clear();
             }
+            self.pending.clear();
+            let reports = mem::take(&mut self.pending_reports);
+            step.follow_ups.extend(report::deletions(&reports));
+        }
+        let status = self.waiting.values().map(|it| it.status).max();
+        let Some(status) = status.filter(|_| self.in_flight.is_none()) else {
             return;
         };
         let batches = self.waiting.values().filter(|it| it.status == status);

@@ -235,3 +235,15 @@ fn host_closes_the_owner_at_a_gap_unless_the_publisher_gets_the_refusal() {
         assert_eq!((rig.is_closed(), rig.reports()), (closes, 0));
     }
 }
+
+/// A router whose disk hangs never learns that its report has committed.
+#[test]
+fn pending_report_is_deleted_even_if_its_result_never_arrives() {
+    let mut rig = Rig::subscriber(true);
+    let mut inputs = VecDeque::new();
+    for progress in [Progress::Late, Progress::Stored] {
+        let mut outputs = rig.outputs(1, progress);
+        handle_outputs(&mut rig.world, &mut outputs, &mut inputs);
+    }
+    assert_eq!(inputs.len(), 2, "the report and its deletion");
+}

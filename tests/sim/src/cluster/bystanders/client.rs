@@ -26,6 +26,8 @@ pub(super) enum Role {
     Visitor,
     /// Receives the messages of all workers.
     Dashboard,
+    /// Publishes large messages, and receives them itself.
+    Recorder,
     /// Publishes large messages, which only a viewer receives.
     Camera,
     /// Receives all messages, and stops reading while the faults last.
@@ -199,7 +201,7 @@ impl Client {
             });
             let mut body = number.to_string().into_bytes();
             self.acts_at = cluster.now + cluster.rng.below(INTERVAL_MICROS_MAX);
-            if self.role == Role::Camera {
+            if matches!(self.role, Role::Camera | Role::Recorder) {
                 self.acts_at = cluster.now + CAMERA_INTERVAL_MICROS;
                 body.resize(LARGE_BODY_BYTES, b' ');
             }

@@ -11,7 +11,7 @@ use crate::run_options::any;
 pub(super) const ZONES: usize = 3;
 /// It exceeds the pause that a bystander may have.
 const SLOW_PROVIDER_MILLIS: u64 = 6_000;
-/// Control messages pass these limits, but the clients' large messages do not.
+/// Control messages pass these limits, but the recorders' large messages do not.
 const SLOW_BYTES_PER_SECOND: u64 = 16 << 10;
 const PACKET_BYTES_MAX: usize = 8_500;
 
@@ -41,7 +41,7 @@ pub(super) struct Fault {
     pub(super) kind: Kind,
     pub(super) host: usize,
     /// The other end of a link, in another zone.
-    peer: usize,
+    pub(super) peer: usize,
     delay_micros: u64,
     /// If the fault comes and goes, the times for which it is present and absent.
     pub(super) cycle_micros: Option<(u64, u64)>,
@@ -143,17 +143,18 @@ pub(super) fn are_tolerable(faults: &[Fault], hosts: usize) -> bool {
             .all(|a| working.iter().all(|b| reaches(*a, *b)))
 }
 
-/// Whether one node both loses packets and crashes. Before it can notice the loss, it may confirm
-/// a copy early, which its crash then destroys (rule 11).
-pub(super) fn can_lose_early_copies(faults: &[Fault]) -> bool {
-    let crashes = |host| {
-        faults
-            .iter()
-            .any(|it| it.kind == Kind::Crash && it.host == host)
+/// Whether one node both has a bad link and crashes. Before it has found another route, it may
+/// confirm a copy early, which its crash then destroys (rule 11).
+pub(super) fn can_lose_early_copies(faults: &[Fault], subscriber: usize) -> bool {
+    let is_delayed = |host| {
+        faults.iter().any(|it| {
+            it.blocks(host, subscriber)
+                || (matches!(it.kind, Kind::PacketLoss { .. }) && it.host == host)
+        })
     };
     faults
         .iter()
-        .any(|it| matches!(it.kind, Kind::PacketLoss { .. }) && crashes(it.host))
+        .any(|it| it.kind == Kind::Crash && is_delayed(it.host))
 }
 
 pub(super) fn is_active(faults: &[Fault], kind: Kind, host: Option<usize>) -> bool {

@@ -312,8 +312,12 @@ impl Run {
             let text = format!("{client} fails: {reason}");
             self.cluster.stats.cuts += 1;
             self.cluster.trace.say(|| text.clone());
-            let must_learn_of_gap = text.contains("may have missed messages")
-                && faults::can_lose_early_copies(&self.faults);
+            // MQTT 3.1.1 cannot give a reason.
+            let is_gap = text.contains("may have missed messages")
+                || (client.settings.protocol == Protocol::Mqtt
+                    && client.settings.queue == Queue::Private);
+            let must_learn_of_gap =
+                is_gap && faults::can_lose_early_copies(&self.faults, client.host);
             if is_bystander && !must_learn_of_gap {
                 self.fail("bystander-stays", &text);
             }

@@ -108,21 +108,20 @@ pub(super) fn clients(rng: &mut Rng, hosts: usize, faults: &[Fault]) -> Vec<Clie
             add(Role::Dashboard, any(rng, &SUBSCRIBERS), host);
         }
     }
-    let needs_large_messages = |it: &&Fault| {
-        matches!(
-            it.kind,
-            Kind::StalledSubscriber | Kind::SlowLink | Kind::BlackHole
-        )
-    };
-    if let Some(fault) = faults.iter().find(needs_large_messages) {
+    if let Some(fault) = faults.iter().find(|it| it.kind == Kind::StalledSubscriber) {
         // AMQP 1.0 would report the messages as unroutable while the viewer reconnects.
         let protocol = any(rng, &[Protocol::Amqp091, Protocol::Mqtt, Protocol::Stomp]);
-        let host = match fault.kind {
-            Kind::StalledSubscriber => any(rng, &all_hosts),
-            _ => fault.peer,
-        };
-        add(Role::Camera, (protocol, Queue::Durable), host);
+        add(
+            Role::Camera,
+            (protocol, Queue::Durable),
+            any(rng, &all_hosts),
+        );
         add(Role::Viewer, any(rng, &SUBSCRIBERS), fault.host);
+    }
+    let is_narrow = |it: &&Fault| matches!(it.kind, Kind::SlowLink | Kind::BlackHole);
+    if let Some(fault) = faults.iter().find(is_narrow) {
+        add(Role::Recorder, any(rng, &durable), fault.host);
+        add(Role::Recorder, any(rng, &durable), fault.peer);
     }
     if rng.permille(300) {
         add(Role::Sleeper, any(rng, &durable), any(rng, &all_hosts));
@@ -132,10 +131,13 @@ pub(super) fn clients(rng: &mut Rng, hosts: usize, faults: &[Fault]) -> Vec<Clie
 
 fn client(role: Role, number: usize, (protocol, queue): (Protocol, Queue), host: usize) -> Client {
     let name = format!("{role:?}-{number}-{protocol:?}").to_lowercase();
-    let own = format!("site.work.{number}");
+    let own = match role {
+        Role::Recorder => format!("archive.{number}"),
+        _ => format!("site.work.{number}"),
+    };
     let settings = Settings {
         filter: match role {
-            Role::Worker | Role::Visitor | Role::Camera => own.clone(),
+            Role::Worker | Role::Visitor | Role::Camera | Role::Recorder => own.clone(),
             Role::Dashboard | Role::Sleeper => "site.work.#".to_owned(),
             Role::Viewer => "site.#".to_owned(),
         },
