@@ -263,7 +263,13 @@ impl Group {
     }
 
     pub(super) fn set_fitness(&mut self, fitness: Fitness) {
-        self.fitness = fitness;
+        let was_fit = std::mem::replace(&mut self.fitness, fitness) == Fitness::Fit;
+        let state = self.node.raft.state;
+        let campaigns = matches!(state, StateRole::PreCandidate | StateRole::Candidate);
+        if was_fit && fitness != Fitness::Fit && campaigns {
+            // Winning would only be followed by a resignation, so the other voters go first.
+            self.step_down();
+        }
         if fitness < Fitness::PoorlyLinked {
             self.resigned_in = None;
         }

@@ -332,6 +332,28 @@ fn poorly_linked_leader_is_replaced_unless_the_other_voter_is_unfit() {
 }
 
 #[test]
+fn candidate_that_becomes_poorly_linked_ends_its_campaign() {
+    for (fitness, wins) in [(Fitness::Fit, true), (Fitness::PoorlyLinked, false)] {
+        let mut three = Three::elected(true);
+        three.replicas.remove(&three.leader);
+        let candidate = ReplicaId(three.leader.0 % 3 + 1);
+        for _ in 0..2 * ELECTION_TICKS {
+            three.now = three.now.plus_millis(TICK_MILLIS);
+            for (id, replica) in &mut three.replicas {
+                if *id != candidate {
+                    replica.set_fitness(Fitness::Unfit);
+                }
+                replica.tick(three.now);
+            }
+        }
+        let replica = three.replicas.get_mut(&candidate).expect("a member");
+        replica.set_fitness(fitness);
+        three.settle();
+        assert_eq!(three.replicas[&candidate].leader_term().is_some(), wins);
+    }
+}
+
+#[test]
 fn transfer_completes_with_the_next_tick_if_its_request_is_lost() {
     let mut three = Three::elected(true);
     let target = ReplicaId(three.leader.0 % 3 + 1);

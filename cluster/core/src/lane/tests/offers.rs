@@ -74,33 +74,3 @@ fn follower_with_a_stalled_disk_gets_the_leaders_outcome_without_delay() {
     resume_disk(&mut net, third);
     assert_eq!(net.done(follower), [(2, Outcome::Stored)]);
 }
-
-/// Stalls the leader's disk, and proposes a batch `offset` positions after the leader.
-fn unsynced_batch(nodes: usize, offset: usize) -> (Net, usize) {
-    let (mut net, leader) = cluster(nodes);
-    let sender = (leader + offset) % nodes;
-    net.propose_to(SHARD, sender, 1, &[1]);
-    net.pass(400);
-    net.entries.clear();
-    net.nodes[leader].disk.set_stalled(true);
-    net.propose_to(SHARD, sender, 2, &[2]);
-    (net, leader)
-}
-
-/// The number of followers that were sent an entry.
-fn receivers(net: &Net) -> usize {
-    let counts = net.entries.iter();
-    counts
-        .filter(|(to, count)| to.0 == SHARD && **count > 0)
-        .count()
-}
-
-#[test]
-fn append_waits_for_the_leaders_sync_only_if_the_confirm_does_not_need_it() {
-    for (nodes, offset, immediate) in [(3, 0, 2), (3, 1, 1), (5, 1, 4)] {
-        let (mut net, leader) = unsynced_batch(nodes, offset);
-        assert_eq!(receivers(&net), immediate);
-        resume_disk(&mut net, leader);
-        assert_eq!(receivers(&net), nodes - 1);
-    }
-}

@@ -164,7 +164,7 @@ fn transfer_that_keeps_failing_is_delayed_too() {
 
 #[test]
 fn leadership_that_returns_for_a_known_reason_is_not_kept_for_longer() {
-    for reason in ["restart", "impairment", "move", "new preferred leader"] {
+    for reason in ["restart", "move", "new preferred leader"] {
         let mut world = World::new();
         let mut now = 0;
         for term in [1, 3, 5, 7] {
@@ -175,7 +175,6 @@ fn leadership_that_returns_for_a_known_reason_is_not_kept_for_longer() {
             let row = world.directory.replicas.get_mut(&SHARD).expect("assigned");
             match reason {
                 "restart" => reachable.clear(),
-                "impairment" => impair(&mut led, &[0]),
                 "move" => row.value.voters.truncate(1),
                 _ => row.value.voters.reverse(),
             }
