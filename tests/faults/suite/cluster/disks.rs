@@ -8,6 +8,7 @@ use std::time::Instant;
 use anyhow::{Context as _, Result, ensure};
 use tokio::runtime::Runtime;
 
+use super::hanging_disk::HangingDisk;
 use super::{Cluster, survive};
 use crate::Context;
 use crate::Ignored;
@@ -19,7 +20,6 @@ use crate::folder::Folder;
 use crate::full_disk::SmallDisk;
 use crate::http;
 
-const IMAGE_BYTES: u64 = 1 << 30;
 /// The size of the disk that is filled.
 const DISK_BYTES: u64 = 64 << 20;
 const BODY_BYTES: usize = 16 << 10;
@@ -31,76 +31,6 @@ const MESSAGES_MAX: u64 = 2 * DISK_BYTES / BODY_BYTES as u64;
 const QUEUES: u64 = 12;
 /// The number of messages in flight.
 const WINDOW: u64 = 32;
-
-/// An ext4 file system in a file, which can be frozen.
-struct HangingDisk {
-    mounted: PathBuf,
-    /// Deleted after the file system is unmounted.
-    _folder: Folder,
-}
-
-impl HangingDisk {
-    fn mount() -> Result<Self> {
-        let folder = Folder::new("hanging-disk")?;
-        let image = folder.path().join("image");
-        let mounted = folder.path().join("disk");
-        File::create(&image)?.set_len(IMAGE_BYTES)?;
-        std::fs::create_dir_all(&mounted)?;
-        let run = |program: &str, arguments: &[&Path]| {
-            let output = Command::new(program).args(arguments).output();
-            let reason = match output {
-                Ok(output) if output.status.success() => return Ok(()),
-                Ok(output) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
-                Err(error) => error.to_string(),
-            };
-            anyhow::Ok(Err(Ignored(format!(
-                "no ext4 in a file: {program}: {reason}"
-            )))?)
-        };
-        run("mkfs.ext4", &[Path::new("-q"), &image])?;
-        run(
-            "mount",
-            &[Path::new("-o"), Path::new("loop"), &image, &mounted],
-        )?;
-        let disk = Self {
-            mounted,
-            _folder: folder,
-        };
-        // The test needs a file system that can be frozen.
-        if disk.freeze().is_err() || disk.thaw().is_err() {
-            return Err(Ignored("fsfreeze does not work here".to_owned()).into());
-        }
-        Ok(disk)
-    }
-
-    /// Makes all further writes and syncs hang.
-    fn freeze(&self) -> Result<()> {
-        self.fsfreeze("--freeze")
-    }
-
-    fn thaw(&self) -> Result<()> {
-        self.fsfreeze("--unfreeze")
-    }
-
-    fn fsfreeze(&self, flag: &str) -> Result<()> {
-        let status = Command::new("fsfreeze")
-            .arg(flag)
-            .arg(&self.mounted)
-            .output()?;
-        let said = String::from_utf8_lossy(&status.stderr);
-        ensure!(status.status.success(), "fsfreeze: {}", said.trim());
-        Ok(())
-    }
-}
-
-impl Drop for HangingDisk {
-    fn drop(&mut self) {
-        // It is still frozen only after a failed test. The unmount is lazy, because files may be
-        // open.
-        let _ = self.thaw();
-        let _ = Command::new("umount").arg("-l").arg(&self.mounted).status();
-    }
-}
 
 pub(crate) fn cluster_hung_disk(context: &Context, runtime: &Runtime) -> Result<()> {
     let victim = 1;

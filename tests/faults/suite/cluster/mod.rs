@@ -3,6 +3,7 @@
 
 mod addresses;
 mod disks;
+pub(crate) mod hanging_disk;
 mod incidents;
 mod links;
 mod load;

@@ -36,6 +36,10 @@ pub(crate) enum Fault {
     Outbound,
     /// A fifth of the packets from its peers.
     Loss,
+    /// The packets from its peers beyond 100 kB/s.
+    Excess,
+    /// The packets from its peers that fill a [jumbo frame](Net::use_jumbo_frames).
+    Large,
 }
 
 impl Net {
@@ -143,11 +147,24 @@ impl Net {
             Fault::Inbound => format!("{hear} drop\n"),
             Fault::Outbound => say,
             Fault::Loss => format!("{hear} numgen random mod 100 < 20 drop\n"),
+            Fault::Excess => format!("{hear} limit rate over 100 kbytes/second drop\n"),
+            Fault::Large => format!("{hear} meta length > 8500 drop\n"),
         };
         let chains = "add table inet faults\n\
                       add chain inet faults in { type filter hook input priority 0; }\n\
                       add chain inet faults out { type filter hook output priority 0; }\n";
         self.nft(node, &format!("{chains}{rules}"))
+    }
+
+    /// Gives the nodes the largest packets of a cloud's network.
+    pub(crate) fn use_jumbo_frames(&self) -> Result<()> {
+        let number = self.bridge.trim_start_matches("bridge");
+        for node in 0..self.spaces.len() {
+            let end = format!("node{number}x{node}");
+            run("ip", &["link", "set", &end, "mtu", "9001"])?;
+            self.inside(node, &["ip", "link", "set", "eth0", "mtu", "9001"])?;
+        }
+        Ok(())
     }
 
     /// Ends the node's fault.

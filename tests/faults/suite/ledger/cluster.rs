@@ -71,6 +71,8 @@ pub(super) struct Cluster<'a> {
     /// Without a network, all nodes use the loopback address.
     net: Option<&'a Net>,
     settings: Vec<(&'static str, String)>,
+    /// A member whose data is not in its own folder.
+    data_dir: Option<(usize, PathBuf)>,
     pub(super) endpoints: Endpoints,
 }
 
@@ -85,6 +87,7 @@ impl<'a> Cluster<'a> {
             created: 0,
             net: None,
             settings: Vec::new(),
+            data_dir: None,
             endpoints: Endpoints::default(),
         }
     }
@@ -99,6 +102,11 @@ impl<'a> Cluster<'a> {
     /// Gives each future node these further settings.
     pub(super) fn with_settings(mut self, settings: Vec<(&'static str, String)>) -> Self {
         self.settings = settings;
+        self
+    }
+
+    pub(super) fn with_data_dir(mut self, of_member: Option<(usize, PathBuf)>) -> Self {
+        self.data_dir = of_member;
         self
     }
 
@@ -205,6 +213,9 @@ impl<'a> Cluster<'a> {
                 let address = format!("{}:5552", Net::host(self.size()));
                 node.set("WARREN_STREAM_LISTENERS_TCP_DEFAULT", address);
             }
+        }
+        if let Some((_, path)) = self.data_dir.as_ref().filter(|it| it.0 == self.size()) {
+            node.keep_data_in(path.clone());
         }
         for (name, value) in &self.settings {
             node.set(name, value);

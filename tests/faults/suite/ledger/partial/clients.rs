@@ -20,6 +20,9 @@ use crate::system::eventually;
 const PROBE_PERIOD: Duration = Duration::from_millis(400);
 /// One of this many messages of a probe is published through a new connection.
 const VISIT_PERIOD: u64 = 6;
+/// One message in this many is too large for a link that is slow or drops large packets.
+const LARGE_PERIOD: u64 = 5;
+const LARGE_BODY_BYTES: usize = 24 << 10;
 const FLOOD_BODY_BYTES: usize = 120 << 10;
 const FLOOD_BATCH: u64 = 16;
 const STALLED_SUBSCRIPTIONS: u8 = 16;
@@ -125,7 +128,11 @@ fn run_probe(
     let mut publisher = protocol.publisher(node, &resident, topic)?;
     loop {
         *sent += 1;
-        let messages = [(*sent, sent.to_string().into_bytes())];
+        let mut body = sent.to_string().into_bytes();
+        if sent.is_multiple_of(LARGE_PERIOD) {
+            body.resize(LARGE_BODY_BYTES, b' ');
+        }
+        let messages = [(*sent, body)];
         if sent.is_multiple_of(VISIT_PERIOD) {
             progress.awaits("a further connection")?;
             let mut visitor = protocol.publisher(node, &Login::clean(&visitor), topic)?;

@@ -11,6 +11,7 @@ use super::audience::Audience;
 use super::plan::{Fault, Plan};
 use super::protocols::Subscription;
 use super::{MEMORY_BYTES, NODES, clients};
+use crate::cluster::hanging_disk::HangingDisk;
 use crate::cluster::net::{self, Net};
 use crate::protocols::stream;
 use crate::system::eventually;
@@ -29,6 +30,8 @@ pub(super) struct Faults<'a, 'b> {
     plan: Plan,
     cluster: &'a mut Cluster<'b>,
     net: &'a Net,
+    /// The faulty node's disk, if it is to hang.
+    disk: Option<&'a HangingDisk>,
     audience: Audience,
     active: Vec<Fault>,
     stalled: Option<Box<dyn Consumer>>,
@@ -49,6 +52,7 @@ impl<'a, 'b> Faults<'a, 'b> {
             plan,
             cluster,
             net,
+            disk: None,
             audience,
             active: Vec::new(),
             stalled: None,
@@ -57,7 +61,25 @@ impl<'a, 'b> Faults<'a, 'b> {
         }
     }
 
+    pub(super) fn with_disk(mut self, disk: Option<&'a HangingDisk>) -> Self {
+        self.disk = disk;
+        self
+    }
+
     pub(super) fn run(mut self) -> Result<Disruption> {
+        let result = self.run_phases();
+        if result.is_err() && self.has(|it| it == Fault::HungDisk) {
+            // A process cannot be killed while its write hangs.
+            let _ = self.disk()?.thaw();
+        }
+        result
+    }
+
+    fn disk(&self) -> Result<&HangingDisk> {
+        self.disk.context("no disk can hang")
+    }
+
+    fn run_phases(&mut self) -> Result<Disruption> {
         for fault in self.plan.faults {
             self.phase(&format!("{fault:?}"), |it| it.add(fault))?;
         }
@@ -112,6 +134,9 @@ impl<'a, 'b> Faults<'a, 'b> {
             Fault::OneWayLink => self
                 .net
                 .drop_packets(peer, &[faulty], net::Fault::Inbound)?,
+            Fault::SlowLink => self.net.drop_packets(peer, &[faulty], net::Fault::Excess)?,
+            Fault::BlackHole => self.net.drop_packets(peer, &[faulty], net::Fault::Large)?,
+            Fault::HungDisk => self.disk()?.freeze()?,
             Fault::PacketLoss => self.net.break_link(faulty, net::Fault::Loss)?,
             Fault::Pauses | Fault::Crashes => {}
             Fault::FullDisk => self.raise_alarm("disk", "set_disk_free_limit 900PB")?,
@@ -212,6 +237,12 @@ impl<'a, 'b> Faults<'a, 'b> {
             return Ok(());
         }
         self.audience.involve(node)?;
+        let hangs = is_faulty && self.has(|it| it == Fault::HungDisk);
+        if hangs {
+            // The restart stands for the repair of the disk.
+            self.disk()?.thaw()?;
+            self.active.retain(|it| *it != Fault::HungDisk);
+        }
         self.cluster.stop([node], false)?;
         self.failures += 1;
         match is_faulty {
@@ -221,7 +252,7 @@ impl<'a, 'b> Faults<'a, 'b> {
                 .context("the stop was called safe")?,
         }
         self.launch(node)?;
-        if is_faulty && self.has(Fault::affects_own_clients) {
+        if hangs || (is_faulty && self.has(Fault::affects_own_clients)) {
             return Ok(());
         }
         // A started node that lacks a link serves its clients, but stays unready for minutes.
@@ -238,9 +269,10 @@ impl<'a, 'b> Faults<'a, 'b> {
             self.has(|it| matches!(it, Fault::Pauses | Fault::Crashes | Fault::PacketLoss));
         for fault in std::mem::take(&mut self.active) {
             match fault {
-                Fault::BrokenLink | Fault::OneWayLink | Fault::FlappingLink => {
+                Fault::BrokenLink | Fault::OneWayLink | Fault::FlappingLink | Fault::SlowLink | Fault::BlackHole => {
                     self.net.heal(self.plan.peer)?;
                 }
+                Fault::HungDisk => self.disk()?.thaw()?,
                 Fault::PacketLoss => self.net.heal(self.plan.faulty)?,
                 Fault::FullDisk => self.set_limit("set_disk_free_limit 50MB")?,
                 Fault::MemoryAlarm => {

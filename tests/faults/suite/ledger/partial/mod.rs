@@ -24,6 +24,7 @@ use self::tenant::NoisyTenant;
 use super::cluster::Cluster;
 use super::run::Run;
 use crate::Context;
+use crate::cluster::hanging_disk::HangingDisk;
 use crate::cluster::net::Net;
 use crate::folder::Folder;
 use crate::seed::Seed;
@@ -47,6 +48,12 @@ fn run(context: &Context, runtime: &Runtime, number: u64) -> Result<()> {
     let description = String::from_iter(flows.iter().map(ToString::to_string));
 
     let net = Net::new(NODES)?;
+    if plan.faults.contains(&Fault::BlackHole) {
+        net.use_jumbo_frames()?;
+    }
+    let hangs = plan.faults.contains(&Fault::HungDisk);
+    let disk = hangs.then(HangingDisk::mount).transpose()?;
+    let data_dir = disk.as_ref().map(|it| (plan.faulty, it.mounted.join("data")));
     let mut settings = provider::start(Net::TEST_HOST)?;
     settings.push((
         "WARREN_VM_MEMORY_HIGH_WATERMARK_ABSOLUTE",
@@ -55,7 +62,8 @@ fn run(context: &Context, runtime: &Runtime, number: u64) -> Result<()> {
     let backups = Folder::new("ledger-backups")?;
     let [home, remote] =
         ["home", "remote"].map(|it| Cluster::new(context, it, 5672, backups.path()));
-    let mut run = Run::new(flows, home.in_network(&net).with_settings(settings), remote);
+    let home = home.in_network(&net).with_settings(settings);
+    let mut run = Run::new(flows, home.with_data_dir(data_dir), remote);
     println!("partial seed {number}: {plan}");
     let result = run.begin(NODES).and_then(|()| {
         run.round_under_load("the faults", |run| {
@@ -66,7 +74,8 @@ fn run(context: &Context, runtime: &Runtime, number: u64) -> Result<()> {
             let tenant = is_after_0_4
                 .then(|| NoisyTenant::start(&run.home, runtime))
                 .transpose()?;
-            let disruption = Faults::new(plan, &mut run.home, &net, audience, reader).run()?;
+            let faults = Faults::new(plan, &mut run.home, &net, audience, reader);
+            let disruption = faults.with_disk(disk.as_ref()).run()?;
             if let Some(tenant) = tenant {
                 tenant.finish(&run.home, runtime)?;
             }

@@ -16,10 +16,14 @@ pub(super) enum Fault {
     BrokenLink,
     OneWayLink,
     FlappingLink,
+    SlowLink,
+    /// The link drops only large packets.
+    BlackHole,
     PacketLoss,
     Pauses,
     Crashes,
     FullDisk,
+    HungDisk,
     MemoryAlarm,
     /// A subscriber stops reading, and is sent more than its node has memory for.
     StalledSubscriber,
@@ -28,14 +32,17 @@ pub(super) enum Fault {
 }
 
 impl Fault {
-    pub(super) const ALL: [Self; 10] = [
+    pub(super) const ALL: [Self; 13] = [
         Self::BrokenLink,
         Self::OneWayLink,
         Self::FlappingLink,
+        Self::SlowLink,
+        Self::BlackHole,
         Self::PacketLoss,
         Self::Pauses,
         Self::Crashes,
         Self::FullDisk,
+        Self::HungDisk,
         Self::MemoryAlarm,
         Self::StalledSubscriber,
         Self::SlowProvider,
@@ -45,7 +52,7 @@ impl Fault {
     pub(super) fn affects_own_clients(self) -> bool {
         matches!(
             self,
-            Self::PacketLoss | Self::Pauses | Self::Crashes | Self::FullDisk | Self::MemoryAlarm
+            Self::PacketLoss | Self::Pauses | Self::Crashes | Self::FullDisk | Self::HungDisk | Self::MemoryAlarm
         )
     }
 
@@ -63,14 +70,20 @@ impl Fault {
     fn is_of_link(self) -> bool {
         matches!(
             self,
-            Self::BrokenLink | Self::OneWayLink | Self::FlappingLink
+            Self::BrokenLink | Self::OneWayLink | Self::FlappingLink | Self::SlowLink | Self::BlackHole
         )
+    }
+
+    /// Whether it is a hung disk, or needs a disk that works: for a command or for the process's end.
+    fn involves_disk(self) -> bool {
+        matches!(self, Self::HungDisk | Self::Crashes | Self::FullDisk | Self::MemoryAlarm)
     }
 
     /// One fault of the link would hide another, and two that come and go would take too long.
     fn combines_with(self, other: Self) -> bool {
         let both = |is: fn(Self) -> bool| is(self) && is(other);
-        self != other && !both(Self::is_of_link) && !both(Self::comes_and_goes)
+        let hangs = [self, other].contains(&Self::HungDisk) && both(Self::involves_disk);
+        self != other && !hangs && !both(Self::is_of_link) && !both(Self::comes_and_goes)
     }
 }
 
