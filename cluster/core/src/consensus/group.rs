@@ -266,8 +266,9 @@ impl Group {
         let was_fit = std::mem::replace(&mut self.fitness, fitness) == Fitness::Fit;
         let state = self.node.raft.state;
         let campaigns = matches!(state, StateRole::PreCandidate | StateRole::Candidate);
-        if was_fit && fitness != Fitness::Fit && campaigns {
-            // Winning would only be followed by a resignation, so the other voters go first.
+        // Winning would only be followed by a resignation, so the other voters go first. A slow
+        // disk is exempt, because the campaign's own vote can be the slow write.
+        if was_fit && campaigns && !matches!(fitness, Fitness::Fit | Fitness::Slow) {
             self.step_down();
         }
         if fitness < Fitness::PoorlyLinked {
@@ -278,6 +279,7 @@ impl Group {
     fn step_down(&mut self) {
         let raft = &mut self.node.raft;
         raft.become_follower(raft.term, raft::INVALID_ID);
+        self.set_election_timeout();
     }
 
     fn set_now(&mut self, now: Instant) {

@@ -333,7 +333,11 @@ fn poorly_linked_leader_is_replaced_unless_the_other_voter_is_unfit() {
 
 #[test]
 fn candidate_that_becomes_poorly_linked_ends_its_campaign() {
-    for (fitness, wins) in [(Fitness::Fit, true), (Fitness::PoorlyLinked, false)] {
+    for (fitness, wins) in [
+        (Fitness::Fit, true),
+        (Fitness::Slow, true),
+        (Fitness::PoorlyLinked, false),
+    ] {
         let mut three = Three::elected(true);
         three.replicas.remove(&three.leader);
         let candidate = ReplicaId(three.leader.0 % 3 + 1);

@@ -4,7 +4,7 @@
 //! connected, and a change of route as a reconnection (rule 15).
 //!
 //! Invariants:
-//! - All times here are from one clock, which stops while this node is paused. A pause of this node
+//! - All times here are from one clock, which skips this node's pauses. A pause of this node
 //!   is therefore never taken for a peer's silence.
 //! - That clock never runs faster than real time, so a peer that is declared down has no lease
 //!   (rule 8).

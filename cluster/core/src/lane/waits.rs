@@ -1,10 +1,12 @@
 //! Finds the publishes of this node that wait longest for their outcome, and the cause.
 
+use std::collections::VecDeque;
+
 use super::Lane;
 use crate::ids::{Instant, NodeId, ShardId};
 use crate::machine::Machine;
 use crate::replica::Replica;
-use crate::timing::HUNG_DISK_MILLIS;
+use crate::timing::{HUNG_DISK_MILLIS, LATE_MILLIS};
 
 /// Batches that this node has accepted for a shard, and that have no outcome.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -27,20 +29,36 @@ pub enum WaitCause {
     Leader(NodeId),
 }
 
-/// For each queue shard, a number of accepted batches, and the time since which not all of them
-/// have been answered.
+/// The maximum number of samples per shard. Later batches are timed once these are answered.
+const SAMPLES_MAX: usize = 64;
+
+/// For each queue shard, the numbers of batches that were accepted by certain times. Not all of
+/// them have been answered.
 #[derive(Debug, Default)]
-pub(super) struct Waits(Vec<(u64, Instant)>);
+pub(super) struct Waits(Vec<VecDeque<(u64, Instant)>>);
 
 impl Waits {
     pub(super) fn tick<M: Machine, T: Copy>(&mut self, queues: &[Replica<M, T>], now: Instant) {
-        self.0.resize(queues.len(), (0, now));
-        for (watched, replica) in self.0.iter_mut().zip(queues) {
-            let (accepted, answered) = replica.batch_counts();
-            if watched.0 <= answered {
-                *watched = (accepted, now);
-            }
+        self.0.resize(queues.len(), VecDeque::new());
+        for (at, replica) in queues.iter().enumerate() {
+            self.sample(at, replica.batch_counts(), now);
         }
+    }
+
+    fn sample(&mut self, at: usize, (accepted, answered): (u64, u64), now: Instant) {
+        let samples = &mut self.0[at];
+        while samples.pop_front_if(|it| it.0 <= answered).is_some() {}
+        let is_due = samples
+            .back()
+            .is_none_or(|&(count, time)| count < accepted && time.plus_millis(LATE_MILLIS) <= now);
+        if is_due && answered < accepted && samples.len() < SAMPLES_MAX {
+            samples.push_back((accepted, now));
+        }
+    }
+
+    fn oldest(&self, at: usize, answered: u64) -> Option<Instant> {
+        let mut samples = self.0.get(at)?.iter();
+        samples.find(|it| answered < it.0).map(|it| it.1)
     }
 }
 
@@ -66,8 +84,8 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                     let is_waiting = answered < accepted && !replica.shard().is_unlogged();
                     return is_waiting.then_some((disk_millis, replica));
                 }
-                let (_, since) = self.waits.0.get(at).filter(|it| answered < it.0)?;
-                Some((now.micros_since(*since) / 1000, replica))
+                let since = self.waits.oldest(at, answered)?;
+                Some((now.micros_since(since) / 1000, replica))
             });
         let (millis, replica) = waits.max_by_key(|it| it.0)?;
         let shard = replica.shard();
@@ -87,5 +105,21 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             millis,
             cause,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn batch_is_timed_while_an_earlier_one_still_waits() {
+        let (mut waits, at) = (Waits(vec![VecDeque::new()]), |it| {
+            Instant(0).plus_millis(it)
+        });
+        for (counts, millis) in [((1, 0), 0), ((2, 0), 300), ((2, 1), 4_500)] {
+            waits.sample(0, counts, at(millis));
+        }
+        assert_eq!([1, 2].map(|it| waits.oldest(0, it)), [Some(at(300)), None]);
     }
 }

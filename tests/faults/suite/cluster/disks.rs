@@ -1,8 +1,5 @@
 //! Tests a hung disk and a full disk on one of three nodes.
 
-use std::fs::File;
-use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
@@ -11,7 +8,6 @@ use tokio::runtime::Runtime;
 use super::hanging_disk::HangingDisk;
 use super::{Cluster, survive};
 use crate::Context;
-use crate::Ignored;
 use crate::admin::done;
 use crate::broker::Node;
 use crate::client::{Client, Kind};

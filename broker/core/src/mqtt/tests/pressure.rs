@@ -248,7 +248,7 @@ fn isolated_node_releases_its_publishers_after_thirty_seconds() {
     world.definitions_valid_until = world.now;
     world.publish(blocked, 1, "q1", "x");
     for client in [blocked, unconfirmed, idle] {
-        world.event(client, crate::endpoint::event::Event::Isolated);
+        world.event(client, Event::Isolated);
     }
     for (millis, expected) in [(100, "connection.blocked"), (30_000, "INTERNAL_ERROR")] {
         world.wait_ms(millis);

@@ -89,6 +89,26 @@ impl Peers {
         }
     }
 
+    /// Counts work on the current route to `node`, and sends a mark behind it if one is due.
+    #[inline]
+    fn add_to_flow(&mut self, node: NodeId, class: TrafficClass, bytes: usize) {
+        let (now, flow) = (self.now, WORK_CLASSES.iter().position(|it| *it == class));
+        if let Some(at) = flow
+            && let peer = self.peer(node)
+            && peer.path.is_reachable()
+            && let Some(mark) = peer.flows[at].add(bytes, now)
+        {
+            self.send_mark(node, at, mark);
+        }
+    }
+
+    /// Counts relayed bytes on the link that carries them, because its own work waits behind them.
+    fn add_to_link(&mut self, node: NodeId, class: TrafficClass, bytes: usize) {
+        if self.all.get(&node).is_some_and(|it| it.path.via.is_none()) {
+            self.add_to_flow(node, class, bytes);
+        }
+    }
+
     /// Addresses this step's envelopes, which begin at `first`, and adds this layer's own packets.
     pub(crate) fn dispatch(
         &mut self,
@@ -97,7 +117,6 @@ impl Peers {
         first: usize,
     ) {
         if round == HeartbeatRound::Full {
-            self.send_post_reports();
             // A peer suspects a link that carries nothing in a full round.
             let class = TrafficClass::Control;
             for to in self.nodes_where(|peer| peer.path.is_linked && peer.path.via.is_none()) {
@@ -110,27 +129,37 @@ impl Peers {
                 }
             }
         }
-        let now = self.now;
-        for envelope in &mut mail[first..] {
-            let node = envelope.to;
+        // A mark must directly follow the bytes that it counts, so earlier ones go first.
+        let mut at = first + self.insert_outbox(mail, first);
+        while let Some(envelope) = mail.get_mut(at) {
+            let (node, class) = (envelope.to, envelope.class);
             let peer = self.peer(node);
             let can_wait = envelope.parts.first().is_some_and(|it| can_wait(it));
             let header = peer.stamps.headers[usize::from(can_wait)].clone();
             envelope.parts.insert(0, header);
-            let flow = WORK_CLASSES.iter().position(|it| *it == envelope.class);
-            let mark = flow.filter(|_| peer.path.is_reachable()).and_then(|at| {
-                let bytes = envelope.parts.iter().map(Bytes::len).sum();
-                Some((at, peer.flows[at].add(bytes, now)?))
-            });
+            let bytes = envelope.parts.iter().map(Bytes::len).sum();
             if let Some(relay) = peer.path.via {
                 envelope.parts.insert(0, relay_header(self.me, node));
                 envelope.to = relay;
+                self.add_to_link(relay, class, bytes);
             }
-            if let Some((at, mark)) = mark {
-                self.send_mark(node, at, mark);
-            }
+            self.add_to_flow(node, class, bytes);
+            at += 1 + self.insert_outbox(mail, at + 1);
         }
-        mail.append(&mut self.outbox);
+        if round == HeartbeatRound::Full {
+            self.send_post_reports();
+            mail.append(&mut self.outbox);
+        }
+    }
+
+    /// Returns the number of packets that it has inserted.
+    #[inline]
+    fn insert_outbox(&mut self, mail: &mut Vec<Envelope>, at: usize) -> usize {
+        let count = self.outbox.len();
+        if count > 0 {
+            mail.splice(at..at, self.outbox.drain(..));
+        }
+        count
     }
 
     /// Handles a packet, whose encoding is `bytes`. Returns its envelope if that is for this node.
@@ -147,6 +176,7 @@ impl Peers {
             Some((from, to)) => {
                 if from == arrival.from {
                     self.send_directly(to, arrival.class, vec![bytes.clone()]);
+                    self.add_to_link(to, arrival.class, bytes.len());
                 }
                 None
             }
@@ -272,6 +302,29 @@ mod tests {
             peers.dispatch(HeartbeatRound::None, &mut mail, 0);
             assert_eq!(mail.len(), forwarded, "{ends:?}");
         }
+    }
+
+    #[test]
+    fn mark_follows_exactly_the_bytes_that_it_counts_on_each_hop() {
+        let (relay, peer, class) = (NodeId(2), NodeId(3), TrafficClass::Data);
+        let mut peers = Peers::new(NodeId(1), Incarnation(1));
+        peers.set_link(relay, true);
+        peers.set_route(peer, Some(relay));
+        peers.dispatch(HeartbeatRound::None, &mut Vec::new(), 0);
+        peers.send_mark(peer, 0, 0);
+        let parts = vec![Bytes::from(vec![1; 1 << 20])];
+        let mut mail = vec![
+            Envelope {
+                to: peer,
+                class,
+                parts
+            };
+            2
+        ];
+        peers.dispatch(HeartbeatRound::None, &mut mail, 0);
+        let are_large = mail.iter().map(|it| it.parts.concat().len() > 1 << 20);
+        let expected = [false, true, false, false, true, false, false];
+        assert_eq!(Vec::from_iter(are_large), expected);
     }
 
     #[test]

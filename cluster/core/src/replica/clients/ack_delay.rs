@@ -4,8 +4,7 @@
 //! them would double the writes and wake-ups of both nodes.
 //!
 //! Invariants:
-//! - A busy channel of inputs acknowledges once per period, because batches can wait for that.
-//! - Other acknowledgements leave with the node's next control message or heartbeat.
+//! - A channel acknowledges at most once per period, unless that is urgent.
 //! - An acknowledgement does not wait once it would free an eighth of the sender's window.
 
 use crate::ids::Instant;
@@ -25,7 +24,7 @@ pub(super) struct AckDelay {
     is_for_effects: bool,
     /// The end of the period in which the last acknowledgement was sent.
     until: Instant,
-    /// The items that have arrived since the last acknowledgement that left immediately.
+    /// The items that have arrived since the last acknowledgement.
     unacked: Window,
 }
 
@@ -45,11 +44,8 @@ impl AckDelay {
 
     /// Whether an acknowledgement can wait until the [`Self::deadline`].
     pub(super) fn can_wait(&self, window: Window, now: Instant) -> bool {
-        now < self.until && self.frees_little(window)
-    }
-
-    fn frees_little(&self, window: Window) -> bool {
-        self.unacked.bytes < window.bytes / WINDOW_PARTS
+        now < self.until
+            && self.unacked.bytes < window.bytes / WINDOW_PARTS
             && self.unacked.count < window.count / WINDOW_PARTS
     }
 
@@ -57,18 +53,13 @@ impl AckDelay {
         self.until
     }
 
-    /// Records an acknowledgement, and returns whether it must leave immediately.
-    pub(super) fn send(&mut self, is_urgent: bool, window: Window, now: Instant) -> bool {
-        let (period, is_busy) = match self.is_for_effects {
-            true => (EFFECTS_PERIOD_MICROS, false),
-            false => (PERIOD_MICROS, now.0 < self.until.0 + PERIOD_MICROS),
+    pub(super) fn sent(&mut self, now: Instant) {
+        let period = match self.is_for_effects {
+            true => EFFECTS_PERIOD_MICROS,
+            false => PERIOD_MICROS,
         };
-        let is_immediate = is_urgent || is_busy || !self.frees_little(window);
         self.until = Instant(now.0 - now.0 % period + period);
-        if is_immediate {
-            self.unacked = Window::default();
-        }
-        is_immediate
+        self.unacked = Window::default();
     }
 }
 
@@ -86,7 +77,7 @@ mod tests {
         let mut delay = AckDelay::default();
         delay.received(1, 1);
         assert!(!delay.can_wait(WINDOW, Instant(13_000)));
-        delay.send(true, WINDOW, Instant(13_000));
+        delay.sent(Instant(13_000));
         delay.received(1, 1);
         assert!(delay.can_wait(WINDOW, Instant(19_999)));
         assert_eq!(delay.deadline(), Instant(20_000));
@@ -94,20 +85,10 @@ mod tests {
     }
 
     #[test]
-    fn quiet_channel_needs_its_own_write_only_for_an_eighth_of_the_window() {
-        let mut delay = AckDelay::default();
-        let is_immediate = [100, 200, 300, 400, 410].map(|millis| {
-            delay.received(1, 4);
-            delay.send(false, WINDOW, Instant(millis * 1000))
-        });
-        assert_eq!(is_immediate, [false, false, true, false, true]);
-    }
-
-    #[test]
     fn eighth_of_the_window_is_acknowledged_immediately() {
         let (mut delay, now) = (AckDelay::default(), Instant(0));
         for (bytes, count) in [(1, 0), (0, 1)] {
-            delay.send(true, WINDOW, now);
+            delay.sent(now);
             delay.received(999, 9);
             assert!(delay.can_wait(WINDOW, now));
             delay.received(bytes, count);

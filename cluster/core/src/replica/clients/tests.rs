@@ -103,17 +103,9 @@ fn leader() -> Replica<Rows, u32> {
 /// Ends a step at `micros`. Returns the last input received and the last one committed, if the
 /// replica sends an acknowledgement.
 fn end_step(replica: &mut Replica<Rows, u32>, micros: u64) -> Option<(u64, u64)> {
-    end_round(replica, micros, HeartbeatRound::None)
-}
-
-fn end_round(
-    replica: &mut Replica<Rows, u32>,
-    micros: u64,
-    round: HeartbeatRound,
-) -> Option<(u64, u64)> {
     let (mut mail, mut envelopes) = (Mail::default(), Vec::new());
     replica.transmit(&Limits::default(), &mut mail, Instant(micros));
-    mail.take(round, &mut envelopes);
+    mail.take(HeartbeatRound::None, &mut envelopes);
     let messages = open(&joined(&envelopes.pop()?.parts)).expect("is well-formed");
     messages.into_iter().find_map(|(_, message)| match message {
         PeerMessage::Client {
@@ -174,18 +166,6 @@ fn gap_is_reported_without_delay() {
 }
 
 #[test]
-fn steady_deliveries_cause_one_write_per_eighth_of_the_window() {
-    let mut replica = replica();
-    replica.client.claimed = Some((Term(1), OTHER));
-    let acks = (1..=130).filter_map(|seq| {
-        assert!(replica.client.receiver.take(Seq(seq)));
-        replica.client.ack_delay.received(1024, 1);
-        end_step(&mut replica, seq * 10_000)
-    });
-    assert_eq!(Vec::from_iter(acks.map(|it| it.0)), [1, 65, 129]);
-}
-
-#[test]
 fn node_delays_the_acknowledgement_of_effects_only_while_it_has_a_claim() {
     let mut replica = replica();
     replica.client.claimed = Some((Term(1), OTHER));
@@ -194,8 +174,7 @@ fn node_delays_the_acknowledgement_of_effects_only_while_it_has_a_claim() {
         assert_eq!(end_step(&mut replica, 0), expected);
     }
     assert_eq!(replica.deadline(), Some(Instant(100_000)));
-    let round = HeartbeatRound::Active;
-    assert_eq!(end_round(&mut replica, 100_000, round), Some((2, 0)));
+    assert_eq!(end_step(&mut replica, 100_000), Some((2, 0)));
     assert!(replica.client.receiver.take(Seq(3)));
     replica.client.restart_claim();
     assert_eq!(replica.deadline(), None);

@@ -208,10 +208,8 @@ impl<M: Machine, T: Copy> Replica<M, T> {
                     resend,
                 },
             };
-            match client.ack_delay.send(is_urgent, window, now) {
-                true => mail.send(leader, shard, &message),
-                false => mail.send_with_heartbeat(leader, shard, &message),
-            }
+            client.ack_delay.sent(now);
+            mail.send(leader, shard, &message);
         }
     }
 
@@ -236,10 +234,8 @@ impl<M: Machine, T: Copy> Replica<M, T> {
                     resend,
                 },
             };
-            match remote.ack_delay.send(is_urgent, window, now) {
-                true => mail.send(*node, shard, &message),
-                false => mail.send_with_heartbeat(*node, shard, &message),
-            }
+            remote.ack_delay.sent(now);
+            mail.send(*node, shard, &message);
         }
         let logged = self.remote_clients.here.acked_below;
         self.client.sessions.logged(logged);

@@ -269,7 +269,11 @@ impl<'a, 'b> Faults<'a, 'b> {
             self.has(|it| matches!(it, Fault::Pauses | Fault::Crashes | Fault::PacketLoss));
         for fault in std::mem::take(&mut self.active) {
             match fault {
-                Fault::BrokenLink | Fault::OneWayLink | Fault::FlappingLink | Fault::SlowLink | Fault::BlackHole => {
+                Fault::BrokenLink
+                | Fault::OneWayLink
+                | Fault::FlappingLink
+                | Fault::SlowLink
+                | Fault::BlackHole => {
                     self.net.heal(self.plan.peer)?;
                 }
                 Fault::HungDisk => self.disk()?.thaw()?,

@@ -53,7 +53,9 @@ fn run(context: &Context, runtime: &Runtime, number: u64) -> Result<()> {
     }
     let hangs = plan.faults.contains(&Fault::HungDisk);
     let disk = hangs.then(HangingDisk::mount).transpose()?;
-    let data_dir = disk.as_ref().map(|it| (plan.faulty, it.mounted.join("data")));
+    let data_dir = disk
+        .as_ref()
+        .map(|it| (plan.faulty, it.mounted.join("data")));
     let mut settings = provider::start(Net::TEST_HOST)?;
     settings.push((
         "WARREN_VM_MEMORY_HIGH_WATERMARK_ABSOLUTE",

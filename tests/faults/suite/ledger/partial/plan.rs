@@ -52,7 +52,12 @@ impl Fault {
     pub(super) fn affects_own_clients(self) -> bool {
         matches!(
             self,
-            Self::PacketLoss | Self::Pauses | Self::Crashes | Self::FullDisk | Self::HungDisk | Self::MemoryAlarm
+            Self::PacketLoss
+                | Self::Pauses
+                | Self::Crashes
+                | Self::FullDisk
+                | Self::HungDisk
+                | Self::MemoryAlarm
         )
     }
 
@@ -70,13 +75,20 @@ impl Fault {
     fn is_of_link(self) -> bool {
         matches!(
             self,
-            Self::BrokenLink | Self::OneWayLink | Self::FlappingLink | Self::SlowLink | Self::BlackHole
+            Self::BrokenLink
+                | Self::OneWayLink
+                | Self::FlappingLink
+                | Self::SlowLink
+                | Self::BlackHole
         )
     }
 
     /// Whether it is a hung disk, or needs a disk that works: for a command or for the process's end.
     fn involves_disk(self) -> bool {
-        matches!(self, Self::HungDisk | Self::Crashes | Self::FullDisk | Self::MemoryAlarm)
+        matches!(
+            self,
+            Self::HungDisk | Self::Crashes | Self::FullDisk | Self::MemoryAlarm
+        )
     }
 
     /// One fault of the link would hide another, and two that come and go would take too long.
