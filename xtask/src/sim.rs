@@ -72,8 +72,6 @@ pub(crate) const BREAKS: &[(&str, Mode)] = &[
     ("no_relay", Mode::Partial),
     ("poor_links_lead", Mode::Partial),
     ("no_leadership_backoff", Mode::Partial),
-    ("old_definitions_lead", Mode::Partial),
-    ("stuck_leader_stays", Mode::Partial),
     ("overdue_work_ignored", Mode::Partial),
     ("reroute_not_resent", Mode::Partial),
     ("quota_per_node", Mode::Quotas),

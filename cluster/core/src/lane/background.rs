@@ -42,7 +42,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                     shard,
                     offset,
                     bytes,
-                } => Rebuild::of(self).checkpoint_read(shard, offset, bytes),
+                } => Rebuild::of(self).checkpoint_read(shard, offset, &bytes),
             }
         }
         Ok(())

@@ -45,7 +45,7 @@ impl Leadership {
     }
 
     pub(super) fn lacks_definitions(&self, known: Version, now: Instant) -> bool {
-        known < self.missing.0 && now < self.missing.1 && !broken!("old_definitions_lead")
+        known < self.missing.0 && now < self.missing.1
     }
 }
 

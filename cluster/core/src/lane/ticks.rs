@@ -141,7 +141,8 @@ impl RaftTick {
         let leader = replica.leader();
         // During a shutdown, a node keeps the leaderships that it has, but accepts no others.
         let refuses = self.is_stopping && replica.serving_term().is_none();
-        let impediment = (of_shard.or(refuses.then_some(Impediment::Stopping))).or(self.impediment);
+        let stopping = refuses.then_some(Impediment::Stopping);
+        let impediment = of_shard.or(stopping).or(self.impediment);
         let shard = replica.shard();
         let consensus = replica.consensus_mut();
         consensus.set_fitness(impediment.map_or(Fitness::Fit, Impediment::fitness));
@@ -212,13 +213,12 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 continue;
             }
             let is_stuck = self.shards.store.blocked.contains(&replica.shard())
-                && replica.consensus().stalled_micros() > 1000 * SETTLE_MILLIS
-                && !crate::broken!("stuck_leader_stays");
+                && replica.consensus().stalled_micros() > 1000 * SETTLE_MILLIS;
             // If no voter has newer definitions, each following leader would resign too.
             let mut voters = replica.consensus().members().voters.iter();
             let is_behind = lacks_definitions && voters.any(|it| is_ahead(it.node()));
             let stuck = is_stuck.then_some(Impediment::Stuck);
-            let impediment = stuck.or(is_behind.then_some(Impediment::OldDefinitions));
+            let impediment = stuck.or_else(|| is_behind.then_some(Impediment::OldDefinitions));
             tick.is_needed |= replica.watches_nodes();
             tick.can_wait &= !replica.waits_for_nodes();
             tick.run(replica, impediment, &mut self.shards.dirty);

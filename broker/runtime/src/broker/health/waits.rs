@@ -54,7 +54,7 @@ pub(super) fn assess(assessor: &mut Assessor<'_>) {
                 wait.shard,
                 wait.millis / 1000,
                 wait.cause
-                    .replace("{leader}", &facts.node_name(NodeId(wait.leader))),
+                    .replace("{leader}", facts.node_name(NodeId(wait.leader))),
             );
             let finding = assessor.add_of_node(Kind::PublishesStalled, *id, cause);
             finding.since_ms = facts.now_ms.saturating_sub(wait.millis);

@@ -131,7 +131,7 @@ impl<M: Machine, T: Copy> Admission<'_, M, T> {
             paused.extend(full().filter(is_spare).map(|it| (shard, it.node())));
         }
         (self.shards.store.blocked, self.shards.store.paused) = (blocked, paused);
-        self.disks.report(&mut self.shards.store, &self.peers, now);
+        self.disks.report(&mut self.shards.store, self.peers, now);
     }
 }
 

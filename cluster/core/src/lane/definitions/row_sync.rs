@@ -419,7 +419,7 @@ impl<M: Machine, T: Copy> Definitions<'_, M, T> {
         let routers = Routers {
             me: self.shards.options.node,
             members: self.shards.rows[DEFINITIONS].consensus().members(),
-            lease: &self.definitions_lease,
+            lease: self.definitions_lease,
             now: now.mono,
         };
         row_sync.release(local_version, routers, &mut outputs.committed);
@@ -449,7 +449,7 @@ impl<M: Machine, T: Copy> Definitions<'_, M, T> {
         self.row_sync.track_propagation(Routers {
             me: self.shards.options.node,
             members: self.shards.rows[DEFINITIONS].consensus().members(),
-            lease: &self.definitions_lease,
+            lease: self.definitions_lease,
             now,
         });
     }

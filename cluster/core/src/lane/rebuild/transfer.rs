@@ -421,7 +421,7 @@ impl<M: Machine, T: Copy> Rebuild<'_, M, T> {
     }
 
     /// Sends a chunk of the checkpoint that the disk has read.
-    pub(crate) fn checkpoint_read(&mut self, shard: ShardId, offset: u64, bytes: Bytes) {
+    pub(crate) fn checkpoint_read(&mut self, shard: ShardId, offset: u64, bytes: &Bytes) {
         if let Some(Sending {
             to,
             index: Some(index),
@@ -429,7 +429,7 @@ impl<M: Machine, T: Copy> Rebuild<'_, M, T> {
         }) = self.transfers.active.get(&shard)
         {
             let (to, index) = (*to, *index);
-            let bytes = compression::pack(&bytes);
+            let bytes = compression::pack(bytes);
             self.send_to_receiver(
                 shard,
                 to,

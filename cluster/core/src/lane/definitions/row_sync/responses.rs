@@ -198,7 +198,7 @@ impl<M: Machine, T: Copy> Definitions<'_, M, T> {
         let routers = Routers {
             me: self.shards.options.node,
             members,
-            lease: &self.definitions_lease,
+            lease: self.definitions_lease,
             now: now.mono,
         };
         if at != DEFINITIONS {

@@ -196,6 +196,34 @@ fn publishes_wait_in_order_while_a_majority_has_no_space() {
 }
 
 #[test]
+fn leader_whose_entry_fits_on_no_follower_resigns_so_that_settles_commit() {
+    let (mut cluster, [first, second, third]) = three();
+    cluster.publish(first, 10);
+    // Another program fills both disks, and the leader appends before it learns of that.
+    for at in [second, third] {
+        let disk = &mut cluster.nodes[at].disk;
+        disk.set_bytes_limit(disk.used_bytes() + 200_000);
+        let bytes = disk.free_bytes();
+        let limit = Input::FreeDiskLimit { bytes: 500_000 };
+        cluster.nodes[at]
+            .inputs
+            .extend([limit, Input::FreeDisk { bytes }]);
+    }
+    cluster.nodes[first].inputs.push_back(Input::Propose {
+        shard: SHARD,
+        batch: put(&[11], 400_000),
+        ticket: Ticket::Values {
+            shard: SHARD,
+            first: 11,
+            count: 1,
+        },
+    });
+    cluster.run(20_000);
+    cluster.consume(1..=8);
+    assert_eq!(cluster.values(second), [9, 10]);
+}
+
+#[test]
 fn a_paused_follower_uses_its_reserve_when_the_other_follower_fails() {
     let (mut cluster, [first, second, full]) = three();
     cluster.nodes[full].disk.set_bytes_limit(500_000);
