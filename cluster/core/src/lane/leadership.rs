@@ -159,7 +159,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                 stage,
             });
         }
-        self.announce_handover(shard, to.node(), reason, outputs);
+        self.announce_handover(shard, to.node(), reason, now.mono, outputs);
         self.shards.resign(shard, now);
         let _ = with_replica!(self.shards, shard, it => it.consensus_mut().transfer(to));
         self.shards.dirty.insert(shard);
@@ -170,6 +170,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         &mut self,
         shard: ShardId,
         impediment: Option<Impediment>,
+        now: Instant,
         outputs: &mut Outputs<M::Effect, T>,
     ) {
         let Some(status) = self.status(shard) else {
@@ -183,7 +184,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             .map_or(Reason::Moved, Reason::Impeded);
         let successor = leadership::successor(&status, &others, None, &|_| None).map(|it| it.0);
         if let Some(to) = successor {
-            self.announce_handover(shard, to.node(), reason, outputs);
+            self.announce_handover(shard, to.node(), reason, now, outputs);
         }
         with_replica!(self.shards, shard, it => it.consensus_mut().resign(successor));
         self.shards.ticker.require_next();
@@ -194,9 +195,16 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         &mut self,
         shard: ShardId,
         to: NodeId,
-        reason: Reason,
+        mut reason: Reason,
+        now: Instant,
         outputs: &mut Outputs<M::Effect, T>,
     ) {
+        // A hung disk also seems slow, and stores no definitions.
+        if let Reason::Impeded(Impediment::SlowDisk | Impediment::OldDefinitions) = reason
+            && self.shards.store.log.running_write_micros(now) > 1000 * HUNG_DISK_MILLIS
+        {
+            reason = Reason::Impeded(Impediment::HungDisk);
+        }
         let stage = Stage::Offered { to };
         outputs.leader_changes.push(LeaderChange {
             shard,

@@ -238,7 +238,9 @@ impl Peers {
         let connected = self.connected.iter().copied();
         let reached = BTreeSet::from_iter(connected.filter(|it| !self.is_down_at(*it, real)));
         let is_direct = |node: &NodeId| {
-            self.all.get(node).is_some_and(|it| it.path.via.is_none()) && !self.doubts_link(*node)
+            let path = self.all.get(node).map(|it| &it.path);
+            path.is_some_and(|it| it.via.is_none() && !it.is_on_trial(self.now))
+                && !self.doubts_link(*node)
         };
         PeerStatus {
             direct: reached.iter().copied().filter(is_direct).collect(),

@@ -194,7 +194,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             .ticker
             .schedule(now, tick.is_needed, tick.can_wait);
         for (shard, impediment) in tick.resigning {
-            self.yield_leadership(shard, impediment, outputs);
+            self.yield_leadership(shard, impediment, now.mono, outputs);
         }
     }
 

@@ -329,7 +329,8 @@ impl Endpoint {
         });
         match self.flow.request_deadline {
             Some(by) if by.get() <= cx.now.0 => {
-                Err(Exception::new(ReplyCode::InternalError, STALE))
+                let text = format!("{STALE}; connect to another node");
+                Err(Exception::new(ReplyCode::InternalError, text))
             }
             _ => Ok(false),
         }

@@ -85,8 +85,9 @@ impl Class {
 /// Streams are named separately, because consuming does not shorten them and they cannot be purged.
 const FREE_SPACE: &str = "Consume or purge queues, lower the retention limits of streams, or add \
     disk space. Start any stopped nodes first, because removing messages needs a majority.";
-const START_NODES: &str = "Start the nodes that are down, and enlarge any full disks. Run \
-    `warren cluster recover` only if nodes are lost permanently.";
+const START_NODES: &str = "Start the nodes that are down, and enlarge any full disks. If \
+    they are running, repair the network. Run `warren cluster recover` only if nodes are lost \
+    permanently.";
 const CHECK_NETWORK: &str = "Check the network between the nodes.";
 const RENEW: &str = "Replace the certificate files. The node loads them without a restart.";
 const RAISE_LIMIT: &str =

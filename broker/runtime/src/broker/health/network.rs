@@ -23,7 +23,8 @@ const LINK_FAULTS: [(Kind, &str, &str); 3] = [
     (
         Kind::NodesDisconnected,
         "There is no working link",
-        "Their clients depend on a third node that relays the traffic.",
+        "A link may be broken or too slow, or it may drop large packets. Their clients depend on a \
+         third node that relays the traffic.",
     ),
     (
         Kind::LinkFlapping,

@@ -87,6 +87,15 @@ impl Path {
             || (self.via.is_none() && self.is_overdue() && self.is_lossy(now))
     }
 
+    /// Whether a link that has failed repeatedly has only just been taken into use again.
+    pub(super) fn is_on_trial(&self, now: Instant) -> bool {
+        self.probation_millis > *LINK_PROBATION_MILLIS.start()
+            && now
+                < self
+                    .relayed_at
+                    .plus_millis(DECLARE_DOWN_MILLIS + LINK_RESET_MILLIS)
+    }
+
     pub(super) fn is_lossy(&self, now: Instant) -> bool {
         is_within(DECLARE_DOWN_MILLIS, self.lossy_at, now)
     }
@@ -324,6 +333,19 @@ mod tests {
             path.note_response(probe.round, None, later);
             assert_eq!(path.choose(0, later), relay.filter(|_| expected));
             assert_eq!(path.has_failed(later), expected, "{heard_at:?}");
+        }
+    }
+
+    #[test]
+    fn link_that_has_failed_twice_is_not_trusted_as_soon_as_it_is_retried() {
+        for (probation_millis, millis, expected) in
+            [(5_000, 0, false), (10_000, 0, true), (10_000, 5_000, false)]
+        {
+            let path = Path {
+                probation_millis,
+                ..Path::default()
+            };
+            assert_eq!(path.is_on_trial(Instant(0).plus_millis(millis)), expected);
         }
     }
 
