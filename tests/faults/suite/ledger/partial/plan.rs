@@ -83,7 +83,7 @@ impl Fault {
         )
     }
 
-    /// Whether it is a hung disk, or needs a disk that works: for a command or for the process's end.
+    /// Whether it is a hung disk, or needs a working one for a command or for a process's end.
     fn involves_disk(self) -> bool {
         matches!(
             self,
