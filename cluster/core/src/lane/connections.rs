@@ -71,7 +71,10 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             }
         }
         self.peers.review_own_network(members);
-        // Leaders and claims change, so the windows are scaled at every tick.
+        // Leaders and claims change, so windows are scaled at every tick while a peer is distant.
+        if !self.peers.needs_scaling() {
+            return;
+        }
         let most = self.shards.store.limits.window_scale_max;
         let scale = |node: NodeId| self.peers.window_scale(node).unwrap_or(1).min(most);
         for replica in &mut self.shards.queues {

@@ -54,6 +54,7 @@ pub(super) struct Peers {
     /// The number of peers with a full disk.
     full_disks: usize,
     own_disk_full_at: Option<Instant>,
+    had_distant_peer: bool,
 
     /// The stamp of the newest route to any peer.
     stamp: Stamp,
@@ -120,6 +121,7 @@ impl Peers {
             verdicts: Verdicts::new(incarnation),
             full_disks: 0,
             own_disk_full_at: None,
+            had_distant_peer: false,
             stamp: Stamp {
                 incarnation,
                 epoch: 0,

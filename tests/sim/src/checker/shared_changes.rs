@@ -50,8 +50,10 @@ pub(crate) struct SharedChanges {
     probes: u32,
     /// The declares and binds of the current queue that have had no response.
     unanswered: u32,
-    /// A late declare or bind, or the final deletion, may undo the current change.
+    /// A late declare or bind may undo the current change.
     may_be_undone: bool,
+    /// The queue that was current when the end of the run deleted it.
+    deleted: Option<String>,
     /// The queues that remain at the end of the run.
     pub(crate) leftovers: Vec<String>,
 }
@@ -74,17 +76,24 @@ impl SharedChanges {
         self.is_acknowledged |= is_success && round == self.round;
     }
 
-    /// Returns a queue that an instance must delete at the end of the run. A publish that is still
+    /// Returns a queue that an instance must delete at the end of the run. A request that is still
     /// on its way then proves nothing.
     pub(crate) fn take_leftover(&mut self) -> Option<String> {
         let queue = self.leftovers.pop()?;
-        self.may_be_undone |= queue == self.round.queue();
+        if queue == self.round.queue() {
+            self.deleted = Some(queue.clone());
+        }
         Some(queue)
+    }
+
+    /// Whether a later round, or the end of the run, may have changed the round's queue.
+    pub(crate) fn is_over(&self, round: Round) -> bool {
+        round != self.round || self.deleted == Some(round.queue())
     }
 
     /// Judges a publish that was sent after the round's first response. Returns the violation.
     pub(crate) fn probed(&mut self, round: Round, is_routed: bool) -> Option<String> {
-        if round != self.round {
+        if self.is_over(round) {
             return None;
         }
         let is_wrong = is_routed != round.adds() && !self.may_be_undone;

@@ -65,7 +65,7 @@ impl Client {
             }
             (Method::ChannelClose(close), Some(Request::Change(round))) => {
                 // Only a late request can find that its queue is deleted.
-                let is_late = round != checker.shared.round();
+                let is_late = checker.shared.is_over(round);
                 if !is_late || close.reply_code != ReplyCode::NotFound.code() {
                     checker.violate("declared-is-declared", format!("{round:?}: {close:?}"));
                 }

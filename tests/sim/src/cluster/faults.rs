@@ -561,8 +561,11 @@ impl Cluster {
     /// Starts a node from the contents of its disk.
     pub(super) fn start(&mut self, at: usize) {
         // A node without other voters cannot tell a wrong clock from its own downtime.
-        let others = self.nodes().map(|it| it.directory().members().count());
-        if others.min().is_none_or(|members| members < 3) {
+        // A member that has just joined does not vote yet.
+        let definitions = self.nodes().flat_map(|it| it.shards());
+        let definitions = definitions.filter(|it| it.shard == ShardId::DEFINITIONS);
+        let voters = definitions.map(|it| it.members.voters.len());
+        if voters.min().is_none_or(|voters| voters < 3) {
             self.hosts[at].correct_clock();
         }
         let host = &mut self.hosts[at];

@@ -43,6 +43,12 @@ impl Peers {
         self.peer(node).distance.add(micros);
     }
 
+    /// Whether any peer is distant, or was at the previous call.
+    pub(crate) fn needs_scaling(&mut self) -> bool {
+        let is_distant = self.all.values().any(|it| it.distance.scale() > Some(1));
+        std::mem::replace(&mut self.had_distant_peer, is_distant) || is_distant
+    }
+
     /// The factor for the windows to a peer, if enough round trips are known.
     pub(crate) fn window_scale(&self, node: NodeId) -> Option<usize> {
         self.all.get(&node)?.distance.scale()
