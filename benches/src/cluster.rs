@@ -56,7 +56,7 @@ impl Cluster {
         cluster
     }
 
-    /// Enables group commit, and the lists of inputs and effects.
+    /// Gives the cluster the newest version.
     pub(crate) fn upgrade(&mut self, shards: u32) {
         self.nodes[0].0.push(Input::Transact {
             shard: ShardId::DEFINITIONS,

@@ -330,6 +330,10 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         Definitions::of(self).sync_rows(now, outputs);
         let round = self.heartbeats.take_round();
         let first = outputs.mail.len();
+        self.shards
+            .store
+            .mail
+            .release(|node| self.peers.data_credit(node));
         self.shards.store.mail.take(round, &mut outputs.mail);
         self.peers.dispatch(round, &mut outputs.mail, first);
         if let Some(relays) = self.peers.take_relays() {

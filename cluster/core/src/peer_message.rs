@@ -1,12 +1,13 @@
 //! The messages that nodes exchange about their shards, and their encoding.
 //!
 //! An envelope is a version byte, which includes an urgency bit, followed by length-prefixed
-//! messages. Messages of one traffic class between two nodes may be lost but are never reordered.
-//! Every kind of message is safe to resend. `packet` describes the headers before an envelope.
+//! messages. A shard's messages of one traffic class between two nodes may be lost, but are never
+//! reordered. Every kind of message is safe to resend. `packet` describes the headers before an envelope.
 //!
 //! Layout of a message, little endian: length u32 of the rest, kind u8, shard u32, then by kind:
 //! a replica's message; an entry; or words u64.
 
+mod backlog;
 mod client_message;
 mod commit_offer;
 pub(crate) mod compression;
@@ -200,9 +201,8 @@ impl PeerMessage {
         }
     }
 
-    /// Appends the encoding to `out`. `body` is a scratch buffer, which is empty before and after
-    /// the call.
-    fn encode(&self, shard: ShardId, body: &mut SendBuffer, out: &mut SendBuffer) {
+    /// Writes the encoding, without its length, to an empty buffer.
+    fn encode(&self, shard: ShardId, body: &mut SendBuffer) {
         let head = body.open();
         head.put_u8(self.kind());
         head.put_u32_le(shard.0);
@@ -256,9 +256,6 @@ impl PeerMessage {
             | Self::DefinitionsLease { .. }
             | Self::Post { .. } => self.encode_shared(body),
         }
-        let length = u32::try_from(body.len()).expect("a message is below 4 GiB");
-        out.open().put_u32_le(length);
-        out.append(body);
     }
 
     /// Encodes the messages about rows, leases and posts.

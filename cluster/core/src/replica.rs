@@ -35,7 +35,7 @@ use crate::ids::{ShardId, Term, Time};
 use crate::limits::Limits;
 use crate::log::View;
 use crate::machine::{Admission, Allowance, CheckpointWriter, Context, Machine, Malformed, Pacing};
-use crate::origin::{LargeEntryState, Origin, Tickets};
+use crate::origin::{Origin, Tickets};
 use crate::peer_message::{Mail, PeerMessage};
 use crate::rows::Version;
 
@@ -89,15 +89,15 @@ pub(crate) struct Replica<M: Machine, T> {
     state: State<M>,
     consensus: Consensus,
     /// This node's sequence of batches to the shard.
-    origin: Origin<T>,
+    pub(crate) origin: Origin<T>,
     /// The last applied entry that has a batch of this node.
     last_own_entry: Index,
-    paced: PacedBatches<T>,
-    batch_references: BatchReferences,
+    pub(crate) paced: PacedBatches<T>,
+    pub(crate) batch_references: BatchReferences,
     /// The channel from this node's sessions to the current leader.
-    client: LocalClient<M>,
+    pub(crate) client: LocalClient<M>,
     /// The channels to other nodes' sessions, while this replica leads.
-    remote_clients: RemoteClients,
+    pub(crate) remote_clients: RemoteClients,
     /// The ticket of each pending entry of an unlogged shard, which needs no origin.
     tickets: VecDeque<(Index, T)>,
     pub(crate) logged: Logged,
@@ -149,9 +149,9 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             budget: None,
             time: EntryTime::default(),
             logged: Logged::new(state.applied().0),
+            client: LocalClient::new(state.shard(), node_lease::first_claim(origin.incarnation())),
             state,
             consensus,
-            client: LocalClient::new(node_lease::first_claim(origin.incarnation())),
             origin,
             last_own_entry: Index(0),
             paced: PacedBatches::new(),
@@ -202,10 +202,6 @@ impl<M: Machine, T: Copy> Replica<M, T> {
     /// The term in which the machine is leading. Raft's leadership begins earlier.
     pub(crate) fn serving_term(&self) -> Option<Term> {
         self.serving_term
-    }
-
-    pub(crate) fn campaign(&mut self) -> Result<(), crate::consensus::Error> {
-        self.consensus.campaign()
     }
 
     /// The header for a checkpoint of this replica.
@@ -300,11 +296,6 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         self.time.read(now, self.state.time())
     }
 
-    /// The wall-clock time that the machine sees, which determines message expiry.
-    fn expires_by(&mut self, now: Now) -> Time {
-        self.time.expires_by(now, self.state.time())
-    }
-
     /// Raft's pending work. The caller appends its entries in order and reports each with
     /// [`Logged::push`]. It then passes the committed entries to [`Self::apply`].
     pub(crate) fn ready(&mut self) -> Option<Ready> {
@@ -317,11 +308,6 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             }
         }
         ready
-    }
-
-    /// Reports that all readies up to this [`Ready::number`] are on disk.
-    pub(crate) fn on_persisted(&mut self, number: u64) {
-        self.consensus.on_persisted(number);
     }
 
     /// Microseconds since the next entry to apply was appended. It is `None` unless this replica
@@ -592,23 +578,9 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         self.unanswered_bytes() > 0 || !self.proposals.commands.is_empty() || entries
     }
 
-    /// The numbers of this node's batches that were ever accepted, and answered.
-    pub(crate) fn batch_counts(&self) -> (u64, u64) {
-        (self.origin.accepted(), self.origin.answered())
-    }
-
     /// Bytes of this node's batches that wait for their outcome.
     pub(crate) fn unanswered_bytes(&self) -> usize {
         self.origin.bytes() + self.paced.bytes()
-    }
-
-    /// Whether this node's origin has a large entry to send.
-    pub(crate) fn large(&self) -> LargeEntryState {
-        self.origin.large()
-    }
-
-    pub(crate) fn release_large_entry(&mut self) {
-        self.origin.release_large_entry();
     }
 
     fn with<R>(
@@ -628,7 +600,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
     ) -> R {
         let writer = resources.checkpoint.as_mut();
         let checkpoint = writer.map(|writer| &mut **writer as &mut dyn CheckpointWriter);
-        let wall = self.expires_by(resources.now);
+        let wall = self.time.expires_by(resources.now, self.state.time());
         let mut context = Context {
             now: Now {
                 wall,

@@ -159,7 +159,7 @@ impl<M: Machine, T: Copy> Admission<'_, M, T> {
         let is_blocked = !shard.is_unlogged()
             && self.lifecycle.is_running()
             && Space::new(self.shards, self.peers).is_blocked(at);
-        self.shards.queues[at].block_paced(is_blocked);
+        self.shards.queues[at].paced.set_blocked(is_blocked);
         if is_blocked {
             self.held_publishes.hold_broadcast(shard, now);
         }

@@ -131,9 +131,9 @@ impl<M: Machine, T: Copy> Shards<M, T> {
     pub(super) fn ready_persisted(&mut self, shard: ShardId, number: u64) {
         self.dirty.insert(shard);
         if let Some(at) = rows_at(shard) {
-            self.rows[at].on_persisted(number);
+            self.rows[at].consensus_mut().on_persisted(number);
         } else if let Some(at) = queue_at(shard, &self.options) {
-            self.queues[at].on_persisted(number);
+            self.queues[at].consensus_mut().on_persisted(number);
         }
     }
 

@@ -128,6 +128,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     }
 
     fn forget_messages_in_flight(&mut self, node: NodeId) {
+        self.shards.store.mail.disconnected(node);
         self.transfers.disconnected(node);
         self.definitions_lease.disconnected(node);
         self.shards

@@ -83,19 +83,19 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             return;
         }
         for replica in &mut self.shards.queues {
-            outputs.deliveries_requeued |= replica.take_lease_expiry();
+            outputs.deliveries_requeued |= replica.client.take_lease_expiry();
         }
         for replica in self.remote_queues.replicas_mut() {
-            outputs.deliveries_requeued |= replica.take_lease_expiry();
+            outputs.deliveries_requeued |= replica.client.take_lease_expiry();
         }
         let known = self.row_sync.announced_version();
         let all = self.shards.queues.iter();
-        let used: Vec<&Replica<M, T>> = all.filter(|it| it.has_holders()).collect();
+        let used: Vec<&Replica<M, T>> = all.filter(|it| it.client.has_holders()).collect();
         // A peer that seems distant is measured continuously, because it may only have been busy.
         for node in self.peers.connected() {
             let mut hosts = self.remote_queues.replicas();
-            if used.iter().any(|it| it.has_claim_with(*node))
-                || hosts.any(|it| it.has_claim_with(*node) && it.has_holders())
+            if used.iter().any(|it| it.client.has_claim_with(*node))
+                || hosts.any(|it| it.client.has_claim_with(*node) && it.client.has_holders())
                 || self.clock.is_uncertain(*node)
                 || self.peers.window_scale(*node) != Some(1)
             {
@@ -115,10 +115,10 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         self.peers.note_round_trip(from, now.micros_since(sent));
         let mail = &mut self.shards.store.mail;
         for replica in &mut self.shards.queues {
-            replica.renew_lease(from, sent, now, mail);
+            replica.client.renew_lease(from, sent, now, mail);
         }
         for replica in self.remote_queues.replicas_mut() {
-            replica.renew_lease(from, sent, now, mail);
+            replica.client.renew_lease(from, sent, now, mail);
         }
     }
 }

@@ -195,8 +195,8 @@ fn delays_shutdown<M: Machine, T: Copy>(replica: &Replica<M, T>, peers: &Peers) 
     let leader_is_connected = replica
         .leader()
         .is_some_and(|(_, node)| peers.is_connected(node));
-    let has_in_flight =
-        !replica.shard().is_rows() && (replica.has_in_flight() || replica.has_unsent_claim());
+    let has_in_flight = !replica.shard().is_rows()
+        && (replica.client.has_in_flight() || replica.has_unsent_claim());
     (replica.is_busy() && (replica.serving_term().is_some() || leader_is_connected))
         || (has_in_flight && leader_is_connected)
 }

@@ -214,6 +214,12 @@ impl Peers {
         self.is_responsive(node) && self.all.get(&node).is_some_and(is_prompt)
     }
 
+    /// The bytes of large messages that the route to a node can take without a long queue.
+    pub(super) fn data_credit(&self, node: NodeId) -> u64 {
+        let peer = self.all.get(&node);
+        peer.map_or(u64::MAX, |it| it.flows[0].credit(self.now))
+    }
+
     fn is_suspected(&self, node: NodeId) -> bool {
         self.is_absent_for(node, SUSPECT_MILLIS, self.now)
     }

@@ -66,7 +66,9 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             if let PeerMessage::Raft(append) = &mut message
                 && let Some(at) = queue_at(shard, &self.shards.options)
             {
-                self.shards.queues[at].restore_append(append);
+                self.shards.queues[at]
+                    .batch_references
+                    .restore_append(append);
             }
             if shard == ShardId::LOCAL_DEFINITIONS {
                 self.receive_node_message((from, at), message, now, outputs);

@@ -344,7 +344,7 @@ impl<M: Machine> Shard<M> {
             replica.logged.push(entry, *place, None);
         }
         if alone {
-            replica.campaign().map_err(failed)?;
+            replica.consensus_mut().campaign().map_err(failed)?;
         }
         Ok(replica)
     }

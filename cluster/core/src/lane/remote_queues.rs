@@ -274,7 +274,7 @@ impl<M: Machine, T: Copy> Hosts<'_, M, T> {
         let Some(replica) = by_host.get_mut(&node) else {
             return Ok(false);
         };
-        outputs.deliveries_requeued |= replica.take_lease_expiry();
+        outputs.deliveries_requeued |= replica.client.take_lease_expiry();
         let mut resources = self.shards.store.resources(replica.shard(), now, emitted);
         let known = resources.definitions_version;
         replica.send_inputs(known, &mut resources);

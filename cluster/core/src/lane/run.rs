@@ -28,6 +28,9 @@ const ROUNDS_MAX: u32 = 8;
 const ROUTES_MAX: u32 = 4;
 /// While committed entries wait to be applied, only one step in this many takes ordinary inputs.
 const BACKLOG_STEPS: u32 = 16;
+/// Raft widens a full window at each heartbeat. Beyond this many waiting appends, they are dropped,
+/// and the follower is probed again.
+const BACKLOG_APPENDS_MAX: usize = 128;
 
 /// Spreads a backlog of committed entries over several steps, so that heartbeats are handled in
 /// between.
@@ -108,7 +111,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let Some(at) = queue_at(shard, &self.shards.options) else {
             return Ok(false);
         };
-        if self.shards.queues[at].has_paced() {
+        if !self.shards.queues[at].paced.is_empty() {
             Admission::of(self).block_paced(at, now.mono);
         }
         self.shards.queues[at].budget = Space::new(&self.shards, &self.peers).budget(at);
@@ -176,7 +179,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     ) -> Result<bool, Malformed> {
         let store = &mut self.shards.store;
         let (replica, emitted) = (&mut self.shards.queues[at], &mut self.shards.emitted[at]);
-        outputs.deliveries_requeued |= replica.take_lease_expiry();
+        outputs.deliveries_requeued |= replica.client.take_lease_expiry();
         let mut more = false;
         for _ in 0..ROUTES_MAX {
             let is_deferred = replica.defer_claim(&mut store.claim_budget);
@@ -185,12 +188,15 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             if let Err((node, malformed)) = replica.handle_stalled(known, &mut resources) {
                 outputs.malformed.push((node, malformed));
             }
-            replica.revoke_lost_deliveries(&mut outputs.effects);
+            if let Some((term, _)) = replica.leader() {
+                replica
+                    .client
+                    .revoke_lost_deliveries(term, &mut outputs.effects);
+            }
             if !is_deferred {
                 replica.send_inputs(known, &mut resources);
             }
-            replica.send_offers(&mut store.mail, now.mono);
-            replica.commit_for_arrivals();
+            replica.share_commits(&mut store.mail, now.mono);
             let done = &mut outputs.outcomes;
             let mut out = ShardOutputs {
                 effects: emitted,
@@ -245,7 +251,7 @@ pub(super) fn run_replica<M: Machine, T: Copy>(
     out: &mut ShardOutputs<'_, M, T>,
 ) -> Result<bool, Malformed> {
     let before = replica.serving_term();
-    if replica.has_paced() {
+    if !replica.paced.is_empty() {
         release_chunks(replica, store, now, out);
     }
     let (mut more, mut has_backlog) = (true, false);
@@ -267,16 +273,16 @@ pub(super) fn run_replica<M: Machine, T: Copy>(
     has_backlog = has_backlog || process_ready(replica, store, now, out)?;
     store.applying.has_backlog |= has_backlog;
     replica.proposals.can_share_sync = false;
-    if (replica.has_paced() || !store.chunks.is_idle()) && !replica.has_round_in_flight() {
+    if (!replica.paced.is_empty() || !store.chunks.is_idle()) && !replica.has_round_in_flight() {
         store.chunks.end(replica.shard());
-        if replica.has_paced_due(true) {
+        if replica.paced.has_due(true) {
             store.chunks.wait(replica.shard());
         }
     }
     if replica.serving_term() != before {
         out.roles.push((replica.shard(), replica.serving_term()));
     }
-    Ok(more || has_backlog || replica.has_paced_due(false))
+    Ok(more || has_backlog || replica.paced.has_due(false))
 }
 
 /// Passes the next chunks of broadcasts to the shard's origin.
@@ -287,7 +293,7 @@ fn release_chunks<M: Machine, T: Copy>(
     out: &mut ShardOutputs<'_, M, T>,
 ) {
     let with_chunks = store.chunks.take_turn(replica.shard()) && !replica.has_round_in_flight();
-    if replica.has_paced_due(with_chunks) {
+    if replica.paced.has_due(with_chunks) {
         let (refused, size) = replica.release_round(with_chunks, now);
         store.chunks.begin(replica.shard(), size, now.mono);
         for ticket in refused {
@@ -314,7 +320,12 @@ fn process_ready<M: Machine, T: Copy>(
                 replica.consensus_mut().unreachable(message.to);
                 continue;
             }
-            replica.shorten_append(&mut message);
+            if store.mail.backlog(to, shard) > BACKLOG_APPENDS_MAX && !message.is_urgent() {
+                store.mail.drop_backlog(to, shard);
+                replica.consensus_mut().unreachable(message.to);
+                continue;
+            }
+            replica.batch_references.shorten_append(&mut message);
             let can_wait = message.can_wait();
             let peer_message = PeerMessage::Raft(message);
             if can_wait && idle {
@@ -383,10 +394,10 @@ fn append<M: Machine, T: Copy>(
     let writes = hard.is_some() || !ready.entries.is_empty();
     // Raft remembers each ready until it is reported as persisted, even an empty one.
     if !writes && !store.awaits(shard) {
-        replica.on_persisted(ready.number);
+        replica.consensus_mut().on_persisted(ready.number);
     } else if writes || ready.blocks_messages {
         if broken!("commit_without_sync") {
-            replica.on_persisted(ready.number);
+            replica.consensus_mut().on_persisted(ready.number);
         } else {
             store.await_disk(shard, ready.number);
         }

@@ -147,7 +147,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     pub fn has_in_flight(&self, shard: ShardId) -> bool {
         self.shards
             .queue_replica(shard)
-            .is_some_and(Replica::has_in_flight)
+            .is_some_and(|it| it.client.has_in_flight())
     }
 
     /// The state of a logged shard.

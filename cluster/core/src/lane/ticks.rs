@@ -13,7 +13,7 @@ use super::definitions::Definitions;
 use super::dirty_shards::DirtyShards;
 use super::remote_queues::Hosts;
 use crate::consensus::Fitness;
-use crate::ids::{Instant, Now, ShardId};
+use crate::ids::{Instant, Now, ReplicaId, ShardId};
 use crate::inbox::Outputs;
 use crate::leadership::Impediment;
 use crate::machine::Machine;
@@ -212,8 +212,15 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             if replica.is_unused() {
                 continue;
             }
-            let is_stuck = self.shards.store.blocked.contains(&replica.shard())
-                && replica.consensus().stalled_micros() > 1000 * SETTLE_MILLIS;
+            let consensus = replica.consensus();
+            // A disk that does not count as full can still be too small for a large entry.
+            let lacks_space = |voter: &ReplicaId| {
+                let free_bytes = peers.disk_of(voter.node()).and_then(|it| it.free_bytes);
+                free_bytes.is_some_and(|it| it < consensus.kept_bytes())
+            };
+            let is_stuck = consensus.stalled_micros() > 1000 * SETTLE_MILLIS
+                && (self.shards.store.blocked.contains(&replica.shard())
+                    || consensus.members().voters.iter().any(lacks_space));
             // If no voter has newer definitions, each following leader would resign too.
             let mut voters = replica.consensus().members().voters.iter();
             let is_behind = lacks_definitions && voters.any(|it| is_ahead(it.node()));
@@ -226,7 +233,12 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             if replica.declare_down(is_down, &mut resources) {
                 self.shards.dirty.insert(replica.shard());
             }
-            replica.request_new_claims(is_down, now.mono, &mut self.shards.store.mail);
+            if let Some(term) = replica.serving_term() {
+                let (leader, mail) = ((replica.shard(), term), &mut self.shards.store.mail);
+                replica
+                    .remote_clients
+                    .request_new_claims(leader, is_down, now.mono, mail);
+            }
             if replica.expire_channels(now.mono) {
                 self.shards.dirty.insert(replica.shard());
             }

@@ -41,7 +41,11 @@ impl Waits {
     pub(super) fn tick<M: Machine, T: Copy>(&mut self, queues: &[Replica<M, T>], now: Instant) {
         self.0.resize(queues.len(), VecDeque::new());
         for (at, replica) in queues.iter().enumerate() {
-            self.sample(at, replica.batch_counts(), now);
+            self.sample(
+                at,
+                (replica.origin.accepted(), replica.origin.answered()),
+                now,
+            );
         }
     }
 
@@ -78,7 +82,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
             .iter()
             .enumerate()
             .filter_map(|(at, replica)| {
-                let (accepted, answered) = replica.batch_counts();
+                let (accepted, answered) = (replica.origin.accepted(), replica.origin.answered());
                 if replica.consensus().is_alone() {
                     // A single node does not tick, and has only its disk to wait for.
                     let is_waiting = answered < accepted && !replica.shard().is_unlogged();
@@ -92,7 +96,11 @@ impl<M: Machine, T: Copy> Lane<M, T> {
         let cause = match replica.leader().map(|it| it.1) {
             None => WaitCause::NoLeader,
             Some(_) if self.shards.store.blocked.contains(&shard) => WaitCause::FullDisks,
-            Some(node) if node != self.shards.options.node && !self.peers.delivers(node) => {
+            Some(node)
+                if node != self.shards.options.node
+                    && (!self.peers.delivers(node)
+                        || self.shards.store.mail.backlog(node, shard) > 0) =>
+            {
                 WaitCause::Route(node)
             }
             Some(node) if node == self.shards.options.node && disk_millis > HUNG_DISK_MILLIS => {

@@ -2,14 +2,15 @@
 //! the next heartbeat.
 //!
 //! Invariants:
-//! - Messages of one traffic class to one node are sent in order. An urgent message flushes the
-//!   waiting messages before it.
+//! - Messages of one traffic class to one node are sent in order, except that queue shards take
+//!   turns on the data connection. An urgent message flushes the waiting messages before it.
 //! - No envelope exceeds [`ENVELOPE_BYTES_MAX`], unless it holds a single larger message.
 
 use std::collections::BTreeMap;
 
 use bytes::{BufMut, Bytes};
 
+use super::backlog::Backlog;
 use super::{ENVELOPE_BYTES_MAX, NOT_URGENT, PeerMessage, TrafficClass, VERSION};
 use crate::ids::{NodeId, ShardId};
 use crate::send_buffer::SendBuffer;
@@ -60,6 +61,13 @@ impl Waiting {
     }
 }
 
+/// Moves an encoded message to `out`, behind its length.
+fn frame(body: &mut SendBuffer, out: &mut SendBuffer) {
+    let length = u32::try_from(body.len()).expect("a message is below 4 GiB");
+    out.open().put_u32_le(length);
+    out.append(body);
+}
+
 /// The outgoing messages of a lane's step, grouped by node and traffic class.
 #[derive(Debug, Default)]
 pub struct Mail {
@@ -68,6 +76,8 @@ pub struct Mail {
     /// heartbeats.
     waiting: BTreeMap<NodeId, Waiting>,
     full: Vec<Envelope>,
+    /// The nodes for which large messages wait.
+    backlogs: BTreeMap<NodeId, Backlog>,
     /// A scratch buffer for encoding one message.
     body: SendBuffer,
 }
@@ -77,10 +87,49 @@ impl Mail {
     pub fn send(&mut self, to: NodeId, shard: ShardId, peer_message: &PeerMessage) {
         let class = peer_message.class();
         let mut body = std::mem::take(&mut self.body);
-        self.add(to, class, |parts| {
-            peer_message.encode(shard, &mut body, parts);
-        });
+        peer_message.encode(shard, &mut body);
+        if class == TrafficClass::Data
+            && !shard.is_rows()
+            && Backlog::takes(self.backlogs.get(&to), shard, body.len())
+        {
+            return self.backlogs.entry(to).or_default().push(shard, body);
+        }
+        self.add(to, class, |parts| frame(&mut body, parts));
         self.body = body;
+    }
+
+    /// Releases the waiting large messages. `credit` gives the bytes that a node's route can take.
+    #[inline]
+    pub(crate) fn release(&mut self, credit: impl Fn(NodeId) -> u64) {
+        if self.backlogs.is_empty() {
+            return;
+        }
+        let mut backlogs = std::mem::take(&mut self.backlogs);
+        backlogs.retain(|to, backlog| {
+            let mut credit = credit(*to);
+            while let Some(mut body) = backlog.pop(&mut credit) {
+                self.add(*to, TrafficClass::Data, |parts| frame(&mut body, parts));
+            }
+            !backlog.is_empty()
+        });
+        self.backlogs = backlogs;
+    }
+
+    /// The number of a shard's messages that wait for the route to a node.
+    #[inline]
+    pub(crate) fn backlog(&self, to: NodeId, shard: ShardId) -> usize {
+        self.backlogs.get(&to).map_or(0, |it| it.count(shard))
+    }
+
+    pub(crate) fn drop_backlog(&mut self, to: NodeId, shard: ShardId) {
+        if let Some(backlog) = self.backlogs.get_mut(&to) {
+            backlog.remove(shard);
+        }
+    }
+
+    /// Drops the large messages for a route that has ended. Their senders repeat them (rule 15).
+    pub(crate) fn disconnected(&mut self, node: NodeId) {
+        self.backlogs.remove(&node);
     }
 
     fn add(&mut self, to: NodeId, class: TrafficClass, put: impl FnOnce(&mut SendBuffer)) {
@@ -127,7 +176,8 @@ impl Mail {
         }
         let waiting = self.waiting.entry(to).or_default();
         waiting.is_due |= is_due;
-        peer_message.encode(shard, &mut self.body, &mut waiting.parts);
+        peer_message.encode(shard, &mut self.body);
+        frame(&mut self.body, &mut waiting.parts);
         // This limit keeps the envelope that takes these messages within its maximum size.
         if waiting.parts.len() >= ENVELOPE_BYTES_MAX / 4 {
             let mut waiting = std::mem::take(waiting);
@@ -254,6 +304,7 @@ mod tests {
             mail.send(NodeId(2), ShardId(1), &propose(entry.clone()));
         }
         let mut envelopes = Vec::new();
+        mail.release(|_| u64::MAX);
         mail.take(HeartbeatRound::None, &mut envelopes);
         assert!(envelopes.len() > 3);
         for envelope in envelopes {

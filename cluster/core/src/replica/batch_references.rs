@@ -35,7 +35,7 @@ const SLOTS_KEPT: usize = 16;
 type BatchId = (OriginId, Seq);
 
 #[derive(Debug, Default)]
-pub(super) struct BatchReferences {
+pub(crate) struct BatchReferences {
     /// On a leader: the entries that a follower has forwarded, and has not been sent yet.
     senders: BTreeMap<Index, (Term, NodeId)>,
     /// On a follower: its forwarded batches that no append has named yet, in ascending order.
@@ -132,6 +132,22 @@ impl BatchReferences {
         entry.data = data;
         true
     }
+
+    /// Replaces the entries that the receiver of an outgoing message already has.
+    pub(crate) fn shorten_append(&mut self, message: &mut Message) {
+        let to = message.to.node();
+        for entry in message.entries_mut() {
+            self.shorten(to, entry);
+        }
+    }
+
+    /// Replaces the references in a received message with this node's batches.
+    pub(crate) fn restore_append(&mut self, message: &mut Message) {
+        let entries = message.entries_mut();
+        if let Some(missing) = entries.iter_mut().position(|it| !self.restore(it)) {
+            entries.truncate(missing);
+        }
+    }
 }
 
 impl<M: Machine, T: Copy> Replica<M, T> {
@@ -176,23 +192,6 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         let references = &mut self.batch_references;
         references.senders.retain(|index, _| *index > applied);
         references.trim(self.origin.position(), bytes_max, now);
-    }
-
-    /// Replaces the entries that the receiver of an outgoing message already has.
-    pub(crate) fn shorten_append(&mut self, message: &mut Message) {
-        let to = message.to.node();
-        for entry in message.entries_mut() {
-            self.batch_references.shorten(to, entry);
-        }
-    }
-
-    /// Replaces the references in a received message with this node's batches.
-    pub(crate) fn restore_append(&mut self, message: &mut Message) {
-        let references = &mut self.batch_references;
-        let entries = message.entries_mut();
-        if let Some(missing) = entries.iter_mut().position(|it| !references.restore(it)) {
-            entries.truncate(missing);
-        }
     }
 }
 
@@ -248,7 +247,7 @@ mod tests {
             }
             let mut message = Message::empty_append();
             message.entries_mut().extend([1, 2, 3].map(shortened));
-            follower.restore_append(&mut message);
+            follower.batch_references.restore_append(&mut message);
             assert_eq!(message.entries(), [entry(1, 0)]);
         }
     }

@@ -96,14 +96,43 @@ impl<M: Machine> LocalClient<M> {
         self.incarnation = Incarnation((self.incarnation.0 + 1).min(last));
         self.claimed = None;
     }
+
+    /// Whether sessions on this node consume from the shard, or wait for its response.
+    pub(crate) fn has_holders(&self) -> bool {
+        self.sessions.has_holders()
+    }
+
+    /// Returns true once after the lease has expired, if sessions hold deliveries that may have
+    /// been revoked.
+    pub(crate) fn take_lease_expiry(&mut self) -> bool {
+        self.lease.lapsed
+            && !std::mem::replace(&mut self.lease.is_reported, true)
+            && self.has_holders()
+    }
+
+    /// Whether this node's current claim went to a leader on `node`.
+    pub(crate) fn has_claim_with(&self, node: NodeId) -> bool {
+        self.claimed.is_some_and(|(_, leader)| leader == node)
+    }
+
+    /// Handles a node's response to the renewal that was sent at `sent`. If the lease with that
+    /// leader had already expired, a probe asks whether this node was declared down.
+    pub(crate) fn renew_lease(&mut self, by: NodeId, sent: Instant, now: Instant, mail: &mut Mail) {
+        if !self.has_claim_with(by) {
+            return;
+        }
+        self.lease.renew(sent, now);
+        if !self.lease.holds(now) {
+            let probe = ClientMessage::Input {
+                seq: NO_INPUT,
+                bytes: Parts::new(),
+            };
+            self.send(probe, mail);
+        }
+    }
 }
 
 impl<M: Machine, T: Copy> Replica<M, T> {
-    /// Whether sessions on this node consume from the shard, or wait for its response.
-    pub(crate) fn has_holders(&self) -> bool {
-        self.client.sessions.has_holders()
-    }
-
     /// Ends the lease after a possible pause. A leader without other members is exempt, because no
     /// other node can have requeued its deliveries.
     pub(crate) fn invalidate_lease(&mut self, now: Instant) {
@@ -112,43 +141,12 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             self.client.lease.invalidate(now);
         }
     }
-
-    /// Returns true once after the lease has expired, if sessions hold deliveries that may have
-    /// been revoked.
-    pub(crate) fn take_lease_expiry(&mut self) -> bool {
-        let lease = &mut self.client.lease;
-        let take_ack = lease.lapsed && !std::mem::replace(&mut lease.is_reported, lease.lapsed);
-        take_ack && self.has_holders()
-    }
-
-    /// Whether this node's current claim went to a leader on `node`.
-    pub(crate) fn has_claim_with(&self, node: NodeId) -> bool {
-        self.client
-            .claimed
-            .is_some_and(|(_, leader)| leader == node)
-    }
-
-    /// Handles a node's response to the renewal that was sent at `sent`. If the lease with that
-    /// leader had already expired, a probe asks whether this node was declared down.
-    pub(crate) fn renew_lease(&mut self, by: NodeId, sent: Instant, now: Instant, mail: &mut Mail) {
-        let Some((term, leader)) = self.client.claimed.filter(|(_, leader)| *leader == by) else {
-            return;
-        };
-        self.client.lease.renew(sent, now);
-        if !self.client.lease.holds(now) {
-            let probe = ClientMessage::Input {
-                seq: NO_INPUT,
-                bytes: Parts::new(),
-            };
-            self.send_client_message(leader, term, self.client.incarnation, probe, mail);
-        }
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ids::Term;
+    use crate::ids::{ShardId, Term};
     use crate::rows::Rows;
     use crate::testing::replica;
 
@@ -205,7 +203,7 @@ mod tests {
 
     #[test]
     fn claims_of_a_later_process_have_larger_incarnations() {
-        let mut client = LocalClient::<Rows>::new(first_claim(Incarnation(3)));
+        let mut client = LocalClient::<Rows>::new(ShardId(1), first_claim(Incarnation(3)));
         for _ in 0..3 {
             let before = client.incarnation;
             client.restart_claim();

@@ -9,12 +9,13 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::Replica;
+use super::{Replica, State};
 use crate::batch::{HEADER_BYTES, Header, Kind, Outcome};
 use crate::broken;
-use crate::consensus::{CommitOffer, EntryKind};
+use crate::consensus::{CommitOffer, Consensus, EntryKind};
 use crate::ids::{Index, Instant, NodeId, Now, OriginId, ReplicaId};
 use crate::machine::{Machine, ShardClient};
+use crate::origin::Origin;
 use crate::peer_message::{Mail, PeerMessage};
 
 /// After a read has waited, the offers that it could observe pause for this multiple of the wait.
@@ -91,96 +92,63 @@ impl Offers {
         }
         None
     }
-}
 
-impl<M: Machine, T: Copy> Replica<M, T> {
-    /// Plans an offer for the batch that this leader has just appended, if a follower has sent it.
-    pub(super) fn plan_offer(&mut self, origin: OriginId) {
-        let voters = &self.consensus.members().voters;
-        if voters.len() > 1
-            && !self.shard().is_rows()
-            && let Some(node) = self.state.origins().node(origin)
-            && node != self.origin.node()
-            && let Some(to) = voters.iter().find(|it| it.node() == node)
-        {
-            let (index, _) = self.consensus.last();
-            self.remote_clients.offers.unsynced.push_back((index, *to));
-        }
-    }
-
-    /// Offers the entries that this leader has synced. The waiting reads must be handled first.
-    pub(crate) fn send_offers(&mut self, mail: &mut Mail, now: Instant) {
-        let offers = &mut self.remote_clients.offers;
-        // A new leadership resets the offers, and would forget an offer that was made before.
-        if offers.unsynced.is_empty() || self.serving_term != self.consensus.leader_term() {
-            return;
-        }
-        offers.paused.retain(|_, until| now < *until);
-        let synced = self.consensus.synced();
-        while let Some((index, to)) = self.remote_clients.offers.take_due(synced) {
-            if let Some(offer) = self.consensus.commit_offer(to, index)
-                && !self.is_offer_paused(index)
+    /// Offers the entries that this leader has synced.
+    fn send<M: Machine, T: Copy>(
+        &mut self,
+        log: &LeaderLog<'_, M, T>,
+        mail: &mut Mail,
+        now: Instant,
+    ) {
+        self.paused.retain(|_, until| now < *until);
+        let synced = log.consensus.synced();
+        while let Some((index, to)) = self.take_due(synced) {
+            if let Some(offer) = log.consensus.commit_offer(to, index)
+                && !self.is_paused(log, index)
             {
-                self.remote_clients.offers.record(offer);
+                self.record(offer);
                 mail.send(
                     to.node(),
-                    self.state.shard(),
+                    log.state.shard(),
                     &PeerMessage::CommitOffer(offer),
                 );
             }
         }
     }
 
-    fn is_offer_paused(&mut self, index: Index) -> bool {
-        if self
-            .remote_clients
-            .offers
-            .paused
-            .keys()
-            .any(Option::is_some)
-        {
-            self.scan_batches(index);
+    fn is_paused<M: Machine, T: Copy>(&mut self, log: &LeaderLog<'_, M, T>, index: Index) -> bool {
+        if self.paused.keys().any(Option::is_some) {
+            self.scan_batches(log, index);
         }
-        let offers = &self.remote_clients.offers;
-        offers
-            .paused
-            .keys()
-            .any(|it| offers.is_observed(*it, index))
-    }
-
-    /// Returns whether the input must wait for offered entries, and records that it does.
-    pub(super) fn hold_for_offers(&mut self, input: &M::Input, now: Instant) -> bool {
-        let highest = self.remote_clients.offers.highest;
-        if highest <= self.applied().0
-            || !M::Client::observes_batches(input)
-            || broken!("read_overtakes_offer")
-        {
-            return false;
-        }
-        let scope = M::Client::observed_key(input);
-        if scope.is_some() {
-            self.scan_batches(highest);
-        }
-        let offers = &mut self.remote_clients.offers;
-        let is_held = offers.is_observed(scope, highest);
-        if is_held {
-            offers.waiting.entry(scope).or_insert(now);
-        }
-        is_held
+        self.paused.keys().any(|it| self.is_observed(*it, index))
     }
 
     /// Finds the queues of the unapplied batches up to `last`. Each entry is read only once.
-    fn scan_batches(&mut self, last: Index) {
-        let (applied, _) = self.applied();
-        let first = self.remote_clients.offers.scanned.max(applied).0 + 1;
+    fn scan_batches<M: Machine, T: Copy>(&mut self, log: &LeaderLog<'_, M, T>, last: Index) {
+        let (applied, _) = log.state.applied();
+        let first = self.scanned.max(applied).0 + 1;
         for index in (first..=last.0).map(Index) {
-            let batch = self.forwarded_keys(index).map(|keys| (index, keys));
-            self.remote_clients.offers.batches.extend(batch);
-            self.remote_clients.offers.scanned = index;
+            let batch = log.forwarded_keys(index).map(|keys| (index, keys));
+            self.batches.extend(batch);
+            self.scanned = index;
         }
-        self.remote_clients.offers.forget_applied(applied);
+        self.forget_applied(applied);
     }
 
+    /// Whether the input needs no step before [`Self::release_reads`] returns true.
+    pub(super) fn awaits_offered<M: Machine>(&self, input: &M::Input) -> bool {
+        self.holds_reads() && M::Client::observes_batches(input)
+    }
+}
+
+/// The parts of a leader from which its offers are made.
+struct LeaderLog<'a, M: Machine, T> {
+    state: &'a State<M>,
+    consensus: &'a Consensus,
+    origin: &'a Origin<T>,
+}
+
+impl<M: Machine, T: Copy> LeaderLog<'_, M, T> {
     /// The sorted keys of an entry, if it is a batch of another node.
     fn forwarded_keys(&self, index: Index) -> Option<Vec<u64>> {
         let entry = self.consensus.entry(index);
@@ -198,10 +166,64 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         keys.sort_unstable();
         Some(keys)
     }
+}
 
-    /// Whether the input needs no step before [`Self::release_reads`] returns true.
-    pub(super) fn awaits_offered(&self, input: &M::Input) -> bool {
-        self.remote_clients.offers.holds_reads() && M::Client::observes_batches(input)
+impl<M: Machine, T: Copy> Replica<M, T> {
+    fn offers_and_log(&mut self) -> (&mut Offers, LeaderLog<'_, M, T>) {
+        let log = LeaderLog {
+            state: &self.state,
+            consensus: &self.consensus,
+            origin: &self.origin,
+        };
+        (&mut self.remote_clients.offers, log)
+    }
+
+    /// A leader offers the entries that it has synced, and a follower commits those that its
+    /// leader's effects need. The waiting reads must be handled first.
+    pub(crate) fn share_commits(&mut self, mail: &mut Mail, now: Instant) {
+        // A new leadership resets the offers, and would forget an offer that was made before.
+        if !self.remote_clients.offers.unsynced.is_empty()
+            && self.serving_term == self.consensus.leader_term()
+        {
+            let (offers, log) = self.offers_and_log();
+            offers.send(&log, mail, now);
+        }
+        self.client.commit_for_arrivals(&mut self.consensus);
+    }
+
+    /// Plans an offer for the batch that this leader has just appended, if a follower has sent it.
+    pub(super) fn plan_offer(&mut self, origin: OriginId) {
+        let voters = &self.consensus.members().voters;
+        if voters.len() > 1
+            && !self.shard().is_rows()
+            && let Some(node) = self.state.origins().node(origin)
+            && node != self.origin.node()
+            && let Some(to) = voters.iter().find(|it| it.node() == node)
+        {
+            let (index, _) = self.consensus.last();
+            self.remote_clients.offers.unsynced.push_back((index, *to));
+        }
+    }
+
+    /// Returns whether the input must wait for offered entries, and records that it does.
+    pub(super) fn hold_for_offers(&mut self, input: &M::Input, now: Instant) -> bool {
+        let highest = self.remote_clients.offers.highest;
+        if highest <= self.applied().0
+            || !M::Client::observes_batches(input)
+            || broken!("read_overtakes_offer")
+        {
+            return false;
+        }
+        let scope = M::Client::observed_key(input);
+        let (offers, log) = self.offers_and_log();
+        if scope.is_some() {
+            offers.scan_batches(&log, highest);
+        }
+        let is_held = offers.is_observed(scope, highest);
+        if is_held {
+            offers.waiting.entry(scope).or_insert(now);
+        }
+        is_held
     }
 
     /// Returns true if reads have waited for offered entries, and can be handled now.

@@ -30,7 +30,7 @@ impl RoundSize {
 }
 
 /// An input's position is the number of inputs from the claim up to that input.
-pub(super) struct PacedBatches<T> {
+pub(crate) struct PacedBatches<T> {
     /// The waiting batches of each source. Each has its ticket, and the position of the input that
     /// must reach the leader before it, or 0.
     by_source: BTreeMap<u64, VecDeque<(Batch, T, u64)>>,
@@ -131,6 +131,25 @@ impl<T> PacedBatches<T> {
         round
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.turns.is_empty()
+    }
+
+    pub(crate) fn set_blocked(&mut self, is_blocked: bool) {
+        self.is_blocked = is_blocked;
+    }
+
+    /// Whether [`Replica::release_round`] would release a batch.
+    #[inline]
+    pub(crate) fn has_due(&self, with_chunks: bool) -> bool {
+        if self.is_empty() || self.is_blocked {
+            return false;
+        }
+        let chunks = if with_chunks { 0 } else { ROUND_IS_FULL };
+        let mut first = self.by_source.values().filter_map(VecDeque::front);
+        first.any(|it| self.is_due(it, chunks))
+    }
+
     /// Removes all batches, and returns their tickets.
     pub(super) fn abandon(&mut self) -> impl Iterator<Item = T> {
         let all = std::mem::replace(self, Self::new()).by_source.into_values();
@@ -152,27 +171,8 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         fits
     }
 
-    pub(crate) fn has_paced(&self) -> bool {
-        !self.paced.turns.is_empty()
-    }
-
-    pub(crate) fn block_paced(&mut self, is_blocked: bool) {
-        self.paced.is_blocked = is_blocked;
-    }
-
     pub(crate) fn has_round_in_flight(&self) -> bool {
         self.origin.answered() < self.paced.round_end
-    }
-
-    /// Whether [`Self::release_round`] would release a batch.
-    #[inline]
-    pub(crate) fn has_paced_due(&self, with_chunks: bool) -> bool {
-        if !self.has_paced() || self.paced.is_blocked {
-            return false;
-        }
-        let chunks = if with_chunks { 0 } else { ROUND_IS_FULL };
-        let mut first = self.paced.by_source.values().filter_map(VecDeque::front);
-        first.any(|it| self.paced.is_due(it, chunks))
     }
 
     /// Releases the batches that are due. Returns the refused tickets and the size of the chunks.

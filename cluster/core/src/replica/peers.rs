@@ -186,11 +186,6 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         }
     }
 
-    /// Sets whether this node's batches are resent after a short timeout.
-    pub(crate) fn set_batches_urgent(&mut self, is_urgent: bool) {
-        self.origin.set_urgent(is_urgent);
-    }
-
     pub(super) fn send_batches(&mut self, now: Now, known: Version, mail: &mut Mail) {
         let Some((_, node)) = self.leader() else {
             return;
@@ -323,7 +318,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             | PeerMessage::Post { .. } => {}
             PeerMessage::Leader { node, term } => {
                 self.newest_leader = self.newest_leader.max(Some((term, node)));
-                self.on_leader_announced((term, node));
+                self.client.on_leader_announced((term, node));
             }
         }
     }
@@ -418,7 +413,11 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             return;
         }
         let time = self.next_time(now);
-        let skew = self.expires_by(now).0.abs_diff(header.time.0);
+        let skew = self
+            .time
+            .expires_by(now, self.state.time())
+            .0
+            .abs_diff(header.time.0);
         let entry = if header.kind == Kind::Numbered && !has_capacity {
             super::refusal(header, time)
         } else if skew > SKEW_MILLIS_MAX {

@@ -4,7 +4,7 @@ use super::{Head, Replica};
 use crate::batch::Batch;
 use crate::consensus::{Consensus, DurableState, Error, Members, Settings, Start};
 use crate::ids::{Index, Term, Time};
-use crate::machine::{Machine, ShardClient as _};
+use crate::machine::Machine;
 
 impl<M: Machine, T: Copy> Replica<M, T> {
     /// The time of the last applied entry.
@@ -80,16 +80,5 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         newest_leader
             .max(self.consensus.hard().term)
             .after_recovery(now)
-    }
-
-    /// Revokes the deliveries of this node's sessions if the shard was recovered since they were
-    /// made. It must run before the claim, which would otherwise name other messages.
-    pub(crate) fn revoke_lost_deliveries(&mut self, effects: &mut Vec<M::Effect>) {
-        if let Some((term, _)) = self.leader()
-            && term.epoch() > self.client.epoch
-        {
-            self.client.epoch = term.epoch();
-            effects.extend(self.client.sessions.revoke_deliveries());
-        }
     }
 }

@@ -16,6 +16,7 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use warren_cluster_core::ids::Instant;
+use warren_cluster_core::timing::HUNG_DISK_MILLIS;
 use warren_protocol::ReplyCode;
 
 use super::Endpoint;
@@ -27,8 +28,6 @@ use crate::shard::effect::Reply;
 /// The interval at which a waiting session checks whether the lease was renewed.
 const RECHECK_MILLIS: u64 = 50;
 const STALE: &str = "this node cannot reach the cluster's leader";
-/// After one write has taken this long, the disk is named as the cause of a wait.
-const HUNG_DISK_MILLIS: u64 = 500;
 /// After it has taken this long, waiting clients are disconnected, so that they try another node.
 const RELEASE_CLIENTS_MILLIS: u64 = 7_000;
 const HUNG_DISK: &str = "this node's disk does not respond";

@@ -206,19 +206,20 @@ fn route(rig: &mut Rig, dead: Vec<(QueueId, MessageId)>, head: &'static [u8]) {
     }
 }
 
-/// The first of three dead letters has arrived, and the second one is corrupt.
-fn with_corrupt_dead_letter(cluster_version: u32) -> Rig {
-    let mut rig = Rig::new(true);
-    let queue = queue_of(0);
+/// A shard learns the cluster's version from the creation of a queue.
+fn create_in_version(rig: &mut Rig, queue: QueueId, cluster_version: u32) {
     let config = QueueConfig {
         cluster_version,
         ..QueueConfig::default()
     };
-    let other = queue_of(2);
-    rig.input(Input::Create {
-        queue: other,
-        config,
-    });
+    rig.input(Input::Create { queue, config });
+}
+
+/// The first of three dead letters has arrived, and the second one is corrupt.
+fn with_corrupt_dead_letter(cluster_version: u32) -> Rig {
+    let mut rig = Rig::new(true);
+    let queue = queue_of(0);
+    create_in_version(&mut rig, queue_of(2), cluster_version);
     create(&mut rig, queue, QueueOptions::default());
     for body in [b"a", b"b", b"c"] {
         rig.publish(&[queue], None, body);
@@ -459,15 +460,8 @@ fn first_number(cluster_version: u32, term: Term, time: Time) -> u64 {
     (rig.term, rig.now.wall) = (term, time);
     let queue = queue_of(0);
     die_into(&mut rig, queue, Some("dead"));
-    let config = QueueConfig {
-        cluster_version,
-        ..QueueConfig::default()
-    };
     let other = queue_of(1);
-    rig.input(Input::Create {
-        queue: other,
-        config,
-    });
+    create_in_version(&mut rig, other, cluster_version);
     rig.commit();
     let target = Target::from(ShardId(2));
     rig.input(Input::Route {

@@ -90,7 +90,7 @@ impl<M: Machine, T: Copy> Admission<'_, M, T> {
     /// Updates the queue of large entries after the shard at `at` has run.
     pub(crate) fn note_large_entry(&mut self, at: usize, now: Instant) {
         let replica = &self.shards.queues[at];
-        let (large, tail) = (replica.large(), self.shards.store.log.tail());
+        let (large, tail) = (replica.origin.large(), self.shards.store.log.tail());
         if large != LargeEntryState::None || self.large_entries.holder.is_some() {
             self.large_entries.note(replica.shard(), large, tail, now);
         }
@@ -110,7 +110,7 @@ impl<M: Machine, T: Copy> Admission<'_, M, T> {
         if let Some((shard, at)) =
             next.and_then(|it| Some((it, crate::lane::queue_at(it, &self.shards.options)?)))
         {
-            self.shards.queues[at].release_large_entry();
+            self.shards.queues[at].origin.release_large_entry();
             self.shards.dirty.insert(shard);
         }
     }

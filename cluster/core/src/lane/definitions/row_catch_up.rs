@@ -153,7 +153,7 @@ impl<M: Machine, T: Copy> Definitions<'_, M, T> {
             writes: state.unreported.iter().map(put).collect(),
         };
         // The node's clients are blocked, so no later batch would reveal the loss of this one.
-        self.shards.rows[DEFINITIONS].set_batches_urgent(true);
+        self.shards.rows[DEFINITIONS].origin.set_urgent(true);
         // A refused report is repeated at `report_at`.
         let _ = self.transact(ShardId::DEFINITIONS, &transaction, WaitFor::Nothing, now);
     }
@@ -172,7 +172,7 @@ impl<M: Machine, T: Copy> Definitions<'_, M, T> {
             } else if change.value == Some(self.row_catch_up.report_value()) {
                 self.row_catch_up.unreported.remove(&gap);
                 let is_waiting = !self.row_catch_up.unreported.is_empty();
-                self.shards.rows[DEFINITIONS].set_batches_urgent(is_waiting);
+                self.shards.rows[DEFINITIONS].origin.set_urgent(is_waiting);
             }
         }
         if may_be_obsolete {

@@ -10,12 +10,14 @@
 use std::collections::VecDeque;
 
 use crate::ids::Instant;
-use crate::timing::{LINK_SILENCE_MILLIS, PROBE_MILLIS, SUSPECT_MILLIS};
+use crate::timing::{LATE_MILLIS, LINK_SILENCE_MILLIS, PROBE_MILLIS, SUSPECT_MILLIS};
 
 /// The slowest rate at which a working route delivers a backlog.
 const BYTES_PER_MILLI_MIN: u64 = 1_000;
 /// A mark follows this many bytes without waiting for the next tick.
 const MARK_BYTES: u64 = 256 << 10;
+/// The bytes that may be in flight on a route that has delivered nothing recently.
+const WINDOW_BYTES_MIN: u64 = 4 * MARK_BYTES;
 /// Beyond this number, a new mark replaces the last one.
 const MARKS_MAX: usize = 1024;
 
@@ -31,6 +33,8 @@ pub(super) struct Flow {
     /// When a route of the minimum rate would have delivered the answered bytes, or earlier if this
     /// one was faster.
     served_at: Instant,
+    /// The answered bytes in the previous and the current period, and the start of the latter.
+    recent: (u64, u64, Instant),
 }
 
 impl Flow {
@@ -72,8 +76,26 @@ impl Flow {
         while let Some(due) = self.due().filter(|_| mark <= self.marked)
             && let Some((bytes, _)) = self.marks.pop_front_if(|it| it.0 <= mark)
         {
+            self.recent = self.recent_at(now);
+            self.recent.1 += bytes - self.answered;
             (self.answered, self.served_at) = (bytes, due.min(now));
         }
+    }
+
+    fn recent_at(&self, now: Instant) -> (u64, u64, Instant) {
+        let (_, current, since) = self.recent;
+        match now.micros_since(since) / (1000 * LATE_MILLIS) {
+            0 => self.recent,
+            1 => (current, 0, since.plus_millis(LATE_MILLIS)),
+            _ => (0, 0, now),
+        }
+    }
+
+    /// The bytes that may be added to those in flight. The window is what the route has delivered
+    /// in the last half second at most, so it keeps a fast route busy and a slow one's queue short.
+    pub(super) fn credit(&self, now: Instant) -> u64 {
+        let (previous, current, _) = self.recent_at(now);
+        (WINDOW_BYTES_MIN + previous + current).saturating_sub(self.sent - self.answered)
     }
 
     pub(super) fn is_overdue(&self, now: Instant) -> bool {
@@ -146,6 +168,35 @@ mod tests {
         assert!(flow.add(16_000_000, Instant(0)).is_some());
         let are_overdue = [16_000, 17_000].map(|it| flow.is_overdue(Instant(0).plus_millis(it)));
         assert_eq!(are_overdue, [false, true]);
+    }
+
+    /// The delivered bytes per millisecond and the longest delay of a sender that uses all credit.
+    fn saturate(bytes_per_milli: u64, round_trip_millis: u64) -> (u64, u64) {
+        let (mut flow, mut marks) = (Flow::default(), VecDeque::new());
+        let (mut busy_until, mut longest) = (0, 0);
+        for millis in 0..20_000 {
+            let now = Instant(0).plus_millis(millis);
+            while flow.credit(now) > 0 {
+                busy_until = busy_until.max(millis) + MARK_BYTES.div_ceil(bytes_per_milli);
+                let mark = flow.add(MARK_BYTES as usize, now);
+                marks.extend(mark.map(|it| (it, busy_until + round_trip_millis)));
+                longest = longest.max(busy_until - millis);
+            }
+            while let Some((mark, _)) = marks.pop_front_if(|it| it.1 <= millis) {
+                flow.note_response(mark, now);
+            }
+            assert!(!flow.is_overdue(now));
+        }
+        (flow.answered / 20_000, longest)
+    }
+
+    #[test]
+    fn window_keeps_a_route_busy_and_its_queue_short() {
+        for (rate, round_trip) in [(1_024, 0), (2_048, 60), (131_072, 0), (131_072, 150)] {
+            let (delivered, delay) = saturate(rate, round_trip);
+            assert!(delivered >= rate * 9 / 10, "{rate}: {delivered}");
+            assert!(delay <= 2_000, "{rate}: {delay} ms");
+        }
     }
 
     #[test]

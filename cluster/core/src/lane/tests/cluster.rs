@@ -1,6 +1,7 @@
 //! Tests that acknowledged batches survive on all nodes, once and in order, despite partitions,
 //! power failures and a network that drops, delays, duplicates and reorders messages.
 
+mod backlogs;
 mod clocks;
 mod disks;
 mod unsteady;
@@ -108,6 +109,8 @@ pub(super) struct Cluster {
     states: BTreeMap<(ShardId, Index), u64>,
     crashes: u32,
     sent_bytes: usize,
+    /// A data connection that carries two bytes per microsecond, and until when it is busy.
+    narrow: Option<((NodeId, NodeId), Instant)>,
 }
 
 fn options(node: NodeId, incarnation: u64, initial_voters: &[NodeId], seed: u64) -> Options {
@@ -164,6 +167,7 @@ impl Cluster {
             states: BTreeMap::new(),
             crashes: 0,
             sent_bytes: 0,
+            narrow: None,
         };
         for at in 0..cluster.nodes.len() {
             cluster.nodes[at].skew = cluster.below(400);
@@ -291,7 +295,13 @@ impl Cluster {
             } else {
                 500
             };
-            let delay = usual + self.below(1 + self.network.delay_micros);
+            let mut delay = usual + self.below(1 + self.network.delay_micros);
+            if let Some((link, until)) = &mut self.narrow
+                && (*link, class) == ((from, to), TrafficClass::Data)
+            {
+                until.0 = until.0.max(self.now.0) + bytes.len() as u64 / 2;
+                delay += until.0 - self.now.0;
+            }
             let incarnation = self.nodes[(to.0 - 1) as usize].incarnation;
             self.packets.push(Packet {
                 at: Instant(self.now.0 + delay),

@@ -8,10 +8,12 @@
 use bytes::Bytes;
 
 use super::body_references::MissingBodies;
-use super::{Replica, StepResources};
+use super::{LocalClient, StepResources};
 use crate::broken;
+use crate::consensus::Consensus;
 use crate::ids::{Incarnation, Instant, NodeId, Seq, Term};
 use crate::machine::{Bodies as _, Machine, Malformed, ShardClient};
+use crate::replica::State;
 
 /// How long an item waits for this replica, before the leader is asked for the bodies.
 const WAIT_MILLIS: u64 = 50;
@@ -31,13 +33,14 @@ pub(super) struct Arrival<E> {
     pub(super) deadline: Instant,
 }
 
-impl<M: Machine, T: Copy> Replica<M, T> {
+impl<M: Machine> LocalClient<M> {
     /// Handles an item of encoded effects. Those for sessions are appended to `effects`, unless
     /// they have to wait.
     pub(super) fn receive_effects(
         &mut self,
         (channel, seq): (Channel, Seq),
         (missing, bytes): (MissingBodies, Bytes),
+        replica: (&State<M>, &Consensus),
         effects: &mut Vec<M::Effect>,
         resources: &mut StepResources<'_, M::Effect>,
     ) -> Result<(), Malformed> {
@@ -50,73 +53,73 @@ impl<M: Machine, T: Copy> Replica<M, T> {
             missing,
             deadline: now.plus_millis(WAIT_MILLIS),
         };
-        let arrivals = &mut self.client.arrivals;
+        let arrivals = &mut self.arrivals;
         if arrivals.is_empty() && arrival.missing.is_empty() {
-            self.accept_arrival(arrival, effects, now);
+            self.accept_arrival(arrival, replica.1, effects, now);
         } else {
             arrivals.push_back(arrival);
-            self.release_arrivals(effects, resources);
+            self.release_arrivals(replica, effects, resources);
         }
         Ok(())
     }
 
     /// Commits the entries that waiting items need. The leader might otherwise announce their
     /// commit only with its next heartbeat.
-    pub(crate) fn commit_for_arrivals(&mut self) {
-        for arrival in &self.client.arrivals {
+    pub(in crate::replica) fn commit_for_arrivals(&self, consensus: &mut Consensus) {
+        for arrival in &self.arrivals {
             // A serving leader's last applied entry is of its own term.
             let ((term, _), _) = arrival.channel;
-            self.consensus.learn_commit(arrival.missing.committed, term);
+            consensus.learn_commit(arrival.missing.committed, term);
         }
     }
 
     /// Passes on the waiting items whose bodies this replica has. If it will not get them in time,
     /// all items are dropped and requested again.
-    pub(crate) fn release_arrivals(
+    pub(super) fn release_arrivals(
         &mut self,
+        replica: (&State<M>, &Consensus),
         effects: &mut Vec<M::Effect>,
         resources: &mut StepResources<'_, M::Effect>,
     ) {
         let now = resources.now.mono;
-        while let Some(mut arrival) = self.client.arrivals.pop_front() {
+        while let Some(mut arrival) = self.arrivals.pop_front() {
             if self.is_current_channel(arrival.channel, now)
-                && arrival.seq.0 == self.client.receiver.received.0 + 1
-                && !self.restore_bodies(&mut arrival, resources)
+                && arrival.seq.0 == self.receiver.received.0 + 1
+                && !Self::restore_bodies(replica, &mut arrival, resources)
             {
-                let needed = arrival.missing.committed;
-                let lags = self.is_here()
-                    && (self.consensus.last().0 < needed
-                        || self.applied().0 < needed.min(self.consensus.synced()));
-                let client = &mut self.client;
-                if lags && now < arrival.deadline && client.arrivals.len() < ITEMS_MAX {
-                    client.arrivals.push_front(arrival);
+                let ((state, consensus), needed) = (replica, arrival.missing.committed);
+                let lags = !consensus.is_vacant()
+                    && (consensus.last().0 < needed
+                        || state.applied().0 < needed.min(consensus.synced()));
+                if lags && now < arrival.deadline && self.arrivals.len() < ITEMS_MAX {
+                    self.arrivals.push_front(arrival);
                 } else {
-                    client.arrivals.clear();
-                    client.receiver.request_resend();
+                    self.arrivals.clear();
+                    self.receiver.request_resend();
                 }
                 return;
             }
-            self.accept_arrival(arrival, effects, now);
+            self.accept_arrival(arrival, replica.1, effects, now);
         }
     }
 
     /// Returns whether the item is complete afterwards.
     fn restore_bodies(
-        &self,
+        (state, consensus): (&State<M>, &Consensus),
         arrival: &mut Arrival<M::Effect>,
         resources: &mut StepResources<'_, M::Effect>,
     ) -> bool {
         let ((term, _), _) = arrival.channel;
         // A shard that was recovered by force can reuse the ids of messages.
-        if !arrival.missing.is_empty() && self.applied().1.epoch() == term.epoch() {
+        if !arrival.missing.is_empty() && state.applied().1.epoch() == term.epoch() {
             let mut found = Vec::new();
             arrival
                 .missing
                 .restore::<M>(&mut arrival.effects, |key, id, part| {
-                    if part.index > self.applied().0 {
-                        return part.read(&self.consensus, term);
+                    if part.index > state.applied().0 {
+                        return part.read(consensus, term);
                     }
-                    self.machine().live(key, id..=id, &mut found);
+                    state.machine().live(key, id..=id, &mut found);
                     let body = found.pop()?;
                     resources.bodies.get(body.place, body.len)
                 });
@@ -125,27 +128,25 @@ impl<M: Machine, T: Copy> Replica<M, T> {
     }
 
     fn is_current_channel(&mut self, (leader, incarnation): Channel, now: Instant) -> bool {
-        self.client.claimed == Some(leader)
-            && self.client.incarnation == incarnation
-            && self.client.lease.holds(now)
+        self.claimed == Some(leader) && self.incarnation == incarnation && self.lease.holds(now)
     }
 
     /// Passes on the item if it is the next one of the current claim, and drops it otherwise.
     fn accept_arrival(
         &mut self,
         arrival: Arrival<M::Effect>,
+        consensus: &Consensus,
         effects: &mut Vec<M::Effect>,
         now: Instant,
     ) {
         let ((term, _), _) = arrival.channel;
-        let is_late =
-            broken!("claims_without_lease") && self.client.claimed.is_some_and(|it| it.0 > term);
+        let is_late = broken!("claims_without_lease") && self.claimed.is_some_and(|it| it.0 > term);
         let is_current = self.is_current_channel(arrival.channel, now);
-        if is_late || (is_current && self.client.receiver.take(arrival.seq)) {
+        if is_late || (is_current && self.receiver.take(arrival.seq)) {
             let bytes = arrival.bytes + arrival.missing.restored_bytes;
-            self.client.ack_delay.received(bytes, arrival.effects.len());
+            self.ack_delay.received(bytes, arrival.effects.len());
             for effect in arrival.effects {
-                self.pass_to_sessions(effect, effects);
+                self.pass_to_sessions(effect, consensus, effects);
             }
         }
     }
@@ -157,6 +158,7 @@ mod tests {
     use super::super::tests::with_resources;
     use super::*;
     use crate::ids::Index;
+    use crate::replica::Replica;
     use crate::testing::{Stub, replica_of};
 
     /// A node that has received an item whose body it lacks, and then a whole item.
@@ -169,7 +171,15 @@ mod tests {
         let first = MissingBodies::decode(&short).expect("is well-formed");
         with_resources(|resources| {
             for (seq, item) in [(1, first), (2, Default::default())] {
-                node.receive_effects((channel, Seq(seq)), item, &mut Vec::new(), resources)
+                let replica = (&node.state, &node.consensus);
+                node.client
+                    .receive_effects(
+                        (channel, Seq(seq)),
+                        item,
+                        replica,
+                        &mut Vec::new(),
+                        resources,
+                    )
                     .expect("is well-formed");
             }
         });

@@ -50,13 +50,13 @@ impl<M: Machine, T: Copy> Replica<M, T> {
     pub(in crate::replica) fn report_inputs(&self, mail: &mut Mail) {
         if self.client.reports_inputs
             && self.origin.bytes() > 0
-            && let Some((term, leader)) = self.client.claimed
+            && let Some((_, leader)) = self.client.claimed
             && leader != self.origin.node()
             && let Some((origin, _)) = self.origin.position()
         {
             let last = self.client.last;
-            let message = ClientMessage::InputsSent { origin, last };
-            self.send_client_message(leader, term, self.client.incarnation, message, mail);
+            self.client
+                .send(ClientMessage::InputsSent { origin, last }, mail);
         }
     }
 

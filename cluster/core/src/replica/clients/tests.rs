@@ -13,17 +13,7 @@ const ME: NodeId = NodeId(1);
 const OTHER: NodeId = NodeId(2);
 
 fn remote() -> RemoteClient {
-    RemoteClient {
-        incarnation: Incarnation(1),
-        since: Instant(0),
-        short_forms: ShortForms::default(),
-        window_scale: 1,
-        sender: Sender::default(),
-        receiver: Receiver::default(),
-        ack_delay: AckDelay::default(),
-        stalled: VecDeque::new(),
-        work: Work::default(),
-    }
+    RemoteClient::new(Incarnation(1), Instant(0))
 }
 
 #[test]
@@ -74,7 +64,7 @@ fn leader_watches_a_node_that_has_claimed_until_it_is_declared_down() {
 fn old_claim_does_not_readmit_a_node_that_was_declared_down() {
     let mut replica = replica();
     let claims = |replica: &mut Replica<_, _>, incarnation| {
-        replica.handle_input(
+        replica.remote_clients.handle_input(
             OTHER,
             Incarnation(incarnation),
             Seq(1),
@@ -124,7 +114,11 @@ fn end_step(replica: &mut Replica<Rows, u32>, micros: u64) -> Option<(u64, u64)>
 /// Runs a step in which the input `seq` arrives.
 fn step(replica: &mut Replica<Rows, u32>, seq: u64, micros: u64) -> Option<(u64, u64)> {
     let (bytes, now) = ([Bytes::new()], Instant(micros));
-    assert!(replica.handle_input(OTHER, Incarnation(1), Seq(seq), &bytes, now));
+    assert!(
+        replica
+            .remote_clients
+            .handle_input(OTHER, Incarnation(1), Seq(seq), &bytes, now)
+    );
     end_step(replica, micros)
 }
 
@@ -187,7 +181,13 @@ fn deliveries_made_before_a_claim_are_not_sent_after_it() {
     replica.serving_term = Some(Term(1));
     with_resources(|resources| {
         resources.effects.push(OTHER);
-        assert!(replica.handle_input(OTHER, Incarnation(1), Seq(1), &[Bytes::new()], Instant(0)));
+        assert!(replica.remote_clients.handle_input(
+            OTHER,
+            Incarnation(1),
+            Seq(1),
+            &[Bytes::new()],
+            Instant(0)
+        ));
         replica.route(&mut Vec::new(), resources);
         assert_eq!(replica.channel_bytes(), 0, "the claim has only arrived");
 

@@ -2,19 +2,17 @@
 
 use std::collections::BTreeSet;
 
-use super::{INPUT_BYTES, RemoteClient, Replica, body_references};
+use super::{INPUT_BYTES, Replica};
 use crate::ids::{Incarnation, Instant, NodeId, Seq, Term};
 use crate::limits::Limits;
 use crate::machine::{Machine, ShardClient};
 use crate::peer_message::{ClientMessage, Mail, PeerMessage};
 use crate::replica::Window;
-use crate::send_buffer::SendBuffer;
-use crate::timing::RETRY_MILLIS;
 
 /// The largest factor for a channel's window. The channels of all shards share one send queue.
 const SCALE_MAX: usize = 4;
 
-fn scaled(window: Window, scale: usize) -> Window {
+pub(super) fn scaled(window: Window, scale: usize) -> Window {
     Window {
         bytes: window.bytes * scale.min(SCALE_MAX),
         count: window.count * scale.min(SCALE_MAX),
@@ -28,19 +26,12 @@ fn effect_window(limits: &Limits) -> Window {
     }
 }
 
-fn input_window(limits: &Limits) -> Window {
+pub(super) fn input_window(limits: &Limits) -> Window {
     Window {
         bytes: limits
             .channel_window_bytes
             .min(ClientMessage::CONTROL_BYTES_MAX),
         ..effect_window(limits)
-    }
-}
-
-impl RemoteClient {
-    /// Whether inputs have arrived or were committed since the last acknowledgement.
-    fn has_ack(&self) -> bool {
-        self.receiver.has_ack() || self.work.acked_below != self.work.told
     }
 }
 
@@ -81,164 +72,21 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         }
     }
 
-    pub(super) fn queue_effects(
-        &mut self,
-        to: NodeId,
-        mut effects: &mut [M::Effect],
-        per_message: usize,
-        now: Instant,
-    ) {
-        let (applied, _) = self.applied();
-        let follower = self
-            .consensus
-            .members()
-            .on(to)
-            .filter(|it| self.consensus.has_sent(*it, applied));
-        let matched = follower.and_then(|it| self.consensus.matched(it));
-        let (machine, recent) = (self.state.machine(), &self.remote_clients.recent_entries);
-        let matched = matched.filter(|it| applied <= *it || recent.reach(*it));
-        let mut found = Vec::new();
-        let mut locate = |key: u64, id: u64| {
-            if matched < Some(applied) {
-                machine.live(key, id..=id, &mut found);
-            }
-            found.pop().and_then(|it| recent.locate(it.place, it.len))
-        };
-        let remote = self.remote_clients.nodes.get_mut(&to);
-        // Effects are dropped until the machine has the node's newest claim, because they concern
-        // an earlier claim.
-        let Some(remote) = remote.filter(|it| it.work.handled > Seq(0)) else {
-            return;
-        };
-        let shortens = matched.is_some_and(|it| remote.short_forms.are_useful(it, now));
-        while !effects.is_empty() {
-            let mut parts = SendBuffer::default();
-            let offered = &effects[..effects.len().min(per_message)];
-            let count = M::Client::encode_effects(offered, &mut parts);
-            let bytes = parts.len();
-            let seq = remote.sender.push(parts.into_parts(), count);
-            let (item, rest) = std::mem::take(&mut effects).split_at_mut(count);
-            if shortens
-                && let Some(short) =
-                    body_references::shorten::<M>(item, bytes, applied, &mut locate)
-            {
-                remote.short_forms.push(seq, short);
-            }
-            effects = rest;
-        }
-    }
-
     /// Ends the shard's part of a step. Returns true if the shard needs another step.
     pub(crate) fn transmit(&mut self, limits: &Limits, mail: &mut Mail, now: Instant) -> bool {
-        let more = self.transmit_inputs(self.client.window(limits), mail, now)
-            | self.transmit_effects(effect_window(limits), mail, now);
-        self.acknowledge_effects(effect_window(limits), mail, now);
-        self.acknowledge_inputs(input_window(limits), mail, now);
+        let mut more = self.client.transmit_inputs(limits, mail, now);
+        let (effects, inputs) = (effect_window(limits), input_window(limits));
+        self.client.acknowledge_effects(effects, mail, now);
+        if let Some(term) = self.serving_term {
+            let (leader, applied) = ((self.shard(), term), self.applied().0);
+            let remote = &mut self.remote_clients;
+            if remote.transmit_effects(leader, applied, effects, mail, now) {
+                (self.needs_flush, more) = (true, true);
+            }
+            remote.acknowledge_inputs(leader, inputs, mail, now);
+            self.client.sessions.logged(remote.here.acked_below);
+        }
         more
-    }
-
-    /// Sends this node's waiting inputs to the leader. Returns true if a new claim is needed
-    /// instead.
-    fn transmit_inputs(&mut self, window: Window, mail: &mut Mail, now: Instant) -> bool {
-        let Some((term, leader)) = self.client.claimed else {
-            return false;
-        };
-
-        while let Some((seq, bytes)) = self.client.sender.transmit(window, now) {
-            // The leader may have received this claim and declared the node down since. It must
-            // not mistake the retransmission for a new claim.
-            if seq == Seq(1) && !self.client.lease.holds(now) {
-                self.client.restart_claim();
-                return true;
-            }
-            let message = ClientMessage::Input { seq, bytes };
-            self.send_client_message(leader, term, self.client.incarnation, message, mail);
-        }
-        false
-    }
-
-    /// Sends the waiting effects to other nodes. Returns true if a node is no longer congested, so
-    /// that the machine can deliver again.
-    fn transmit_effects(&mut self, window: Window, mail: &mut Mail, now: Instant) -> bool {
-        let (shard, Some(term)) = (self.shard(), self.serving_term) else {
-            return false;
-        };
-        let clients = &mut self.remote_clients;
-        if clients.nodes.is_empty() && clients.congested.is_empty() {
-            return false;
-        }
-        let before = std::mem::take(&mut clients.congested);
-        let (applied, _) = self.state.applied();
-        for (node, remote) in &mut clients.nodes {
-            let window = scaled(window, remote.window_scale);
-            while let Some(item) = remote.sender.transmit(window, now) {
-                let message = PeerMessage::Client {
-                    term,
-                    incarnation: remote.incarnation,
-                    message: remote.short_forms.message(item, applied, now),
-                };
-                mail.send(*node, shard, &message);
-            }
-            if remote.sender.is_full(window) {
-                clients.congested.push(*node);
-            }
-        }
-        let is_relieved = before.iter().any(|node| !clients.congested.contains(node));
-        self.needs_flush |= is_relieved;
-        is_relieved
-    }
-
-    /// Acknowledges the leader's new effects, unless that can wait.
-    fn acknowledge_effects(&mut self, window: Window, mail: &mut Mail, now: Instant) {
-        let Some((term, leader)) = self.client.claimed else {
-            return;
-        };
-        let (shard, client) = (self.shard(), &mut self.client);
-        let is_urgent = client.receiver.is_ack_urgent();
-        if !is_urgent && client.ack_delay.can_wait(window, now) {
-            return;
-        }
-        if let Some((received, resend)) = client.receiver.take_ack() {
-            let message = PeerMessage::Client {
-                term,
-                incarnation: client.incarnation,
-                message: ClientMessage::Ack {
-                    received,
-                    acked_below: Seq(0),
-                    resend,
-                },
-            };
-            client.ack_delay.sent(now);
-            mail.send(leader, shard, &message);
-        }
-    }
-
-    /// Acknowledges the nodes' new inputs and reports which are logged, unless that can wait.
-    fn acknowledge_inputs(&mut self, window: Window, mail: &mut Mail, now: Instant) {
-        let (shard, Some(term)) = (self.shard(), self.serving_term) else {
-            return;
-        };
-        for (node, remote) in &mut self.remote_clients.nodes {
-            let is_urgent = remote.receiver.is_ack_urgent();
-            if !remote.has_ack() || (!is_urgent && remote.ack_delay.can_wait(window, now)) {
-                continue;
-            }
-            remote.work.told = remote.work.acked_below;
-            let resend = remote.receiver.take_ack().is_some_and(|(_, resend)| resend);
-            let message = PeerMessage::Client {
-                term,
-                incarnation: remote.incarnation,
-                message: ClientMessage::Ack {
-                    received: remote.receiver.received,
-                    acked_below: remote.work.acked_below,
-                    resend,
-                },
-            };
-            remote.ack_delay.sent(now);
-            mail.send(*node, shard, &message);
-        }
-        let logged = self.remote_clients.here.acked_below;
-        self.client.sessions.logged(logged);
     }
 
     /// Handles the acknowledgement of this node's inputs, or of this leader's effects.
@@ -309,7 +157,7 @@ impl<M: Machine, T: Copy> Replica<M, T> {
 
     /// After a reconnection, items and acknowledgements for the node may have been lost (rule 15).
     pub(in crate::replica) fn rewind_channels(&mut self, node: NodeId) {
-        if self.has_claim_with(node) {
+        if self.client.has_claim_with(node) {
             self.client.receiver.repeat_ack();
             self.client.sender.rewind();
         }
@@ -330,11 +178,10 @@ impl<M: Machine, T: Copy> Replica<M, T> {
     ) {
         let Some(term) = self
             .serving_term
-            .filter(|_| self.remote_clients.announce_at <= now)
+            .filter(|_| self.remote_clients.take_announcement(now))
         else {
             return;
         };
-        self.remote_clients.announce_at = now.plus_millis(RETRY_MILLIS);
         let node = self.origin.node();
         let members = self.consensus.members();
         // The host of unlogged queues announces itself with each keepalive.
@@ -347,38 +194,14 @@ impl<M: Machine, T: Copy> Replica<M, T> {
     }
 }
 
-impl<M: Machine> super::LocalClient<M> {
-    /// The window for inputs. It grows only after the claim, because a large claim takes another
-    /// connection, and must fill the window so that no input overtakes it.
-    fn window(&self, limits: &Limits) -> Window {
-        match self.sender.first() > Seq(1) {
-            true => scaled(input_window(limits), self.window_scale),
-            false => input_window(limits),
-        }
-    }
-
-    /// Handles the leader's request to retransmit the inputs after `received`. A new claim is
-    /// needed instead if the leader once had the current one, but no longer has it.
-    ///
-    /// This must not depend on the lease. A node whose claim was revoked can have a valid lease,
-    /// because its first request begins a new one.
-    pub(super) fn resend_requested(&mut self, received: Seq, acked_below: Seq, now: Instant) {
-        let was_received = acked_below > Seq(0) || self.sender.first() > Seq(1);
-        if received == Seq(0) && was_received {
-            self.restart_claim();
-        } else {
-            self.sender.gap_reported(now);
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
 
     use super::*;
+    use crate::ids::ShardId;
     use crate::peer_message::{HeartbeatRound, open};
-    use crate::replica::clients::CLAIM_AGAIN;
+    use crate::replica::clients::{CLAIM_AGAIN, RemoteClients};
     use crate::rows::Rows;
     use crate::testing::replica;
 
@@ -409,15 +232,13 @@ mod tests {
     /// The node would otherwise retransmit its claim forever, and the leader would ignore it.
     #[test]
     fn revoked_claim_is_replaced_even_if_its_acknowledgement_was_lost() {
-        let mut leader = replica();
-        leader.serving_term = Some(Term(1));
+        let mut leader = RemoteClients::default();
         assert!(leader.handle_input(OTHER, Incarnation(1), Seq(1), &[Bytes::new()], NOW));
-        let clients = &mut leader.remote_clients;
-        clients.nodes.remove(&OTHER);
-        clients.declared_down.insert(OTHER, Instant(0));
+        leader.nodes.remove(&OTHER);
+        leader.declared_down.insert(OTHER, Instant(0));
 
         let (mut mail, mut envelopes) = (Mail::default(), Vec::new());
-        leader.request_new_claims(|_| false, NOW, &mut mail);
+        leader.request_new_claims((ShardId(1), Term(1)), |_| false, NOW, &mut mail);
         mail.take(HeartbeatRound::None, &mut envelopes);
         let messages = open(&envelopes[0].parts.concat().into()).expect("is well-formed");
         let [(_, PeerMessage::Client { message, .. })] = messages.as_slice() else {

@@ -11,7 +11,7 @@ use crate::members::{CLUSTER_VERSION, fixtures};
 const SHARD: ShardId = ShardId(1);
 const BODY_BYTES: u32 = 2_000;
 
-fn three() -> (Cluster, [usize; 3]) {
+pub(super) fn three() -> (Cluster, [usize; 3]) {
     nodes()
 }
 
@@ -39,7 +39,7 @@ fn leader(cluster: &Cluster) -> usize {
 
 impl Cluster {
     /// Advances time while the nodes measure their free disk space.
-    fn run(&mut self, millis: u64) {
+    pub(super) fn run(&mut self, millis: u64) {
         for _ in 0..millis / 10 {
             for node in &mut self.nodes {
                 let bytes = node.disk.free_bytes();
@@ -197,30 +197,33 @@ fn publishes_wait_in_order_while_a_majority_has_no_space() {
 
 #[test]
 fn leader_whose_entry_fits_on_no_follower_resigns_so_that_settles_commit() {
-    let (mut cluster, [first, second, third]) = three();
-    cluster.publish(first, 10);
-    // Another program fills both disks, and the leader appends before it learns of that.
-    for at in [second, third] {
-        let disk = &mut cluster.nodes[at].disk;
-        disk.set_bytes_limit(disk.used_bytes() + 200_000);
-        let bytes = disk.free_bytes();
-        let limit = Input::FreeDiskLimit { bytes: 500_000 };
-        cluster.nodes[at]
-            .inputs
-            .extend([limit, Input::FreeDisk { bytes }]);
-    }
-    cluster.nodes[first].inputs.push_back(Input::Propose {
-        shard: SHARD,
-        batch: put(&[11], 400_000),
-        ticket: Ticket::Values {
+    // With the lower limit, the disks do not count as full.
+    for limit in [500_000, 0] {
+        let (mut cluster, [first, second, third]) = three();
+        cluster.publish(first, 10);
+        // Another program fills both disks, and the leader appends before it learns of that.
+        for at in [second, third] {
+            let disk = &mut cluster.nodes[at].disk;
+            disk.set_bytes_limit(disk.used_bytes() + 200_000);
+            let bytes = disk.free_bytes();
+            let limit = Input::FreeDiskLimit { bytes: limit };
+            cluster.nodes[at]
+                .inputs
+                .extend([limit, Input::FreeDisk { bytes }]);
+        }
+        cluster.nodes[first].inputs.push_back(Input::Propose {
             shard: SHARD,
-            first: 11,
-            count: 1,
-        },
-    });
-    cluster.run(20_000);
-    cluster.consume(1..=8);
-    assert_eq!(cluster.values(second), [9, 10]);
+            batch: put(&[11], 400_000),
+            ticket: Ticket::Values {
+                shard: SHARD,
+                first: 11,
+                count: 1,
+            },
+        });
+        cluster.run(20_000);
+        cluster.consume(1..=8);
+        assert_eq!(cluster.values(second), [9, 10]);
+    }
 }
 
 #[test]

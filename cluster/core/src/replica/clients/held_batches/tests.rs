@@ -37,7 +37,13 @@ fn offer(leader: &mut Replica<Stub, u32>, origin: OriginId, seq: u64, command: &
 /// Handles an input of [`NODE`], and returns the number of batches that this releases.
 fn input(leader: &mut Replica<Stub, u32>, claim: u64, seq: u64) -> u64 {
     let bytes = [Bytes::new()];
-    assert!(leader.handle_input(NODE, Incarnation(claim), Seq(seq), &bytes, Instant(0)));
+    assert!(leader.remote_clients.handle_input(
+        NODE,
+        Incarnation(claim),
+        Seq(seq),
+        &bytes,
+        Instant(0)
+    ));
     with_resources(|resources| assert!(leader.handle_stalled(Version(0), resources).is_ok()));
     let before = leader.consensus.hard().commit;
     leader.propose_or_forward(Now::default(), Version(0), &mut Mail::default());
