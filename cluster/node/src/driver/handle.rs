@@ -368,6 +368,12 @@ where
         self.shared().is_behind()
     }
 
+    /// For how long [`Self::is_behind`] has been true.
+    #[must_use]
+    pub fn behind_millis(&self) -> u64 {
+        self.shared().behind_millis()
+    }
+
     /// The offset of this node's wall clock from the cluster's median in milliseconds, if it is too
     /// large for a leader (rule 12).
     #[must_use]

@@ -116,7 +116,15 @@ impl Peers {
     fn set_relays(&self, relays: &BTreeMap<NodeId, NodeId>) {
         let before = self.relays.send_replace(relays.clone());
         for (peer, relay) in relays.iter().filter(|it| before.get(it.0) != Some(it.1)) {
-            tracing::info!(%peer, %relay, "link: relaying through another node");
+            let cause = match (
+                before.contains_key(peer),
+                self.linked.borrow().contains(peer),
+            ) {
+                (true, _) => "the previous relay is slower or has failed",
+                (false, true) => "the link is silent or slow, or drops packets",
+                (false, false) => "the link is not connected",
+            };
+            tracing::info!(%peer, %relay, cause, "link: relaying through another node");
         }
         for peer in before.keys().filter(|it| !relays.contains_key(it)) {
             tracing::info!(%peer, "link: no longer relaying");

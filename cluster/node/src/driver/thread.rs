@@ -393,6 +393,11 @@ where
         until <= self.clock.awake()
     }
 
+    pub(crate) fn behind_millis(&self) -> u64 {
+        let until = self.definitions_valid_until();
+        self.clock.awake().0.saturating_sub(until.0) / 1000
+    }
+
     pub(crate) fn paused_since(&self) -> Option<Instant> {
         let paused_after = self.paused_after.load(Ordering::Acquire);
         let is_over = paused_after != u64::MAX && self.clock.mono().0 >= paused_after;

@@ -179,6 +179,8 @@ kinds! {
         "Check the network between these nodes, and their CPU load.";
     DiskSlow "disk-slow" Replication Attention Node "Disk is slow"
         "Check the disk's load, or replace the disk.";
+    ClockSkewed "clock-skewed" Replication Attention Node "Clock is wrong"
+        "Check the node's time synchronisation.";
     MessagesLost "messages-lost" Messaging Attention Node "Messages were lost"
         "Read the node's log for the cause. Publishers that use confirms can publish again.";
     AuthProviderDown "auth-provider-down" Upkeep Attention Node

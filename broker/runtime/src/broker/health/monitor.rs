@@ -250,6 +250,8 @@ impl Broker {
             },
             serves_clients: self.serves(),
             is_behind: self.lane().is_behind(),
+            behind_ms: self.lane().behind_millis(),
+            clock_skew_ms: self.lane().clock_skew_millis(),
             disk_wait_ms: self.lane().disk_wait_millis(),
             stalled_publish: wait.and_then(super::waits::StalledPublish::of),
             hears: cluster.running().iter().map(|it| it.0).collect(),

@@ -24,6 +24,9 @@ pub(super) struct NodeReport {
     pub(super) serves_clients: bool,
     /// Its definitions may be stale, so it blocks its publishers.
     pub(super) is_behind: bool,
+    pub(super) behind_ms: u64,
+    /// How far its clock is ahead of the others, if that bars it from leading.
+    pub(super) clock_skew_ms: Option<i64>,
     /// For how long its disk has been busy with one write.
     pub(super) disk_wait_ms: u64,
     pub(super) stalled_publish: Option<super::waits::StalledPublish>,

@@ -33,6 +33,14 @@ pub(super) fn assess(assessor: &mut Assessor<'_>) {
                 let cause = format!("Logins may fail: {}.", report.auth_problems.join("; "));
                 assessor.add_of_node(Kind::AuthProviderDown, id, cause);
             }
+            if let Some(millis) = report.clock_skew_ms {
+                let cause = format!(
+                    "The clock is {} ms {} the other nodes, so the node leads no shards.",
+                    millis.unsigned_abs(),
+                    if millis > 0 { "ahead of" } else { "behind" },
+                );
+                assessor.add_of_node(Kind::ClockSkewed, id, cause);
+            }
             if let Some(cause) = filling_disk(report) {
                 assessor.add_of_node(Kind::DiskFilling, id, cause);
             }

@@ -48,16 +48,25 @@ pub(super) fn assess(assessor: &mut Assessor<'_>) {
         let is_explained = findings.any(|it| {
             it.kind.impact() == Impact::Unavailable && it.object.node.is_none_or(|it| it == *id)
         });
-        if let Some(wait) = report.stalled_publish.as_ref().filter(|_| !is_explained) {
-            let cause = format!(
-                "Publishes to shard {} have waited for {} s, because {}.",
-                wait.shard,
-                wait.millis / 1000,
-                wait.cause
-                    .replace("{leader}", facts.node_name(NodeId(wait.leader))),
-            );
+        let stalled = report.stalled_publish.as_ref().map(|wait| {
+            let leader = facts.node_name(NodeId(wait.leader));
+            let subject = format!("Publishes to shard {} have waited", wait.shard);
+            (subject, wait.millis, wait.cause.replace("{leader}", leader))
+        });
+        // Blocked publishers send no batch that could be timed.
+        let is_blocked = report.serves_clients && report.behind_ms >= STALLED_PUBLISH_MILLIS;
+        let blocked = is_blocked.then(|| {
+            let cause = "the node has no contact with a leader of the definitions";
+            (
+                "Publishers have been blocked".to_owned(),
+                report.behind_ms,
+                cause.to_owned(),
+            )
+        });
+        if let Some((subject, millis, cause)) = stalled.or(blocked).filter(|_| !is_explained) {
+            let cause = format!("{subject} for {} s, because {cause}.", millis / 1000);
             let finding = assessor.add_of_node(Kind::PublishesStalled, *id, cause);
-            finding.since_ms = facts.now_ms.saturating_sub(wait.millis);
+            finding.since_ms = facts.now_ms.saturating_sub(millis);
         }
     }
 }

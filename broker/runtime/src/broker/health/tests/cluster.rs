@@ -375,3 +375,25 @@ fn long_wait_is_reported_once_with_its_cause() {
     (world.node(3).is_behind, world.node(3).disk_wait_ms) = (true, 6_000);
     assert_eq!(kinds(&world.after(GRACE_MS).findings), "disk-hung=n3");
 }
+
+#[test]
+fn publishers_that_are_blocked_for_five_seconds_are_a_critical_problem() {
+    let mut world = World::new();
+    (world.node(3).is_behind, world.node(3).behind_ms) = (true, 4_999);
+    assert_eq!(kinds(&world.after(0).findings), "");
+    world.node(3).behind_ms = 5_000;
+    assert_eq!(kinds(&world.after(1).findings), "publishes-stalled=n3");
+    assert_eq!(
+        kinds(&world.after(GRACE_MS).findings),
+        "node-partitioned=n3"
+    );
+}
+
+#[test]
+fn skewed_clock_is_reported_with_its_direction() {
+    let mut world = World::new();
+    world.node(2).clock_skew_ms = Some(-900);
+    let findings = &world.after(0).findings;
+    assert_eq!(kinds(findings), "clock-skewed=n2");
+    assert!(findings[0].cause.contains("900 ms behind"));
+}
