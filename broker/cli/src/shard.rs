@@ -108,7 +108,19 @@ fn replica_json(replica: &proto::Replica) -> Value {
         "caught_up": replica.caught_up,
         "catch_up_done_bytes": replica.catch_up_done_bytes,
         "catch_up_total_bytes": replica.catch_up_total_bytes,
+        "catch_up_seconds_left": replica.catch_up_seconds_left,
     })
+}
+
+/// A replica that is being copied, with the bytes and the time that are left.
+fn copying(replica: &proto::Replica) -> String {
+    let bytes = replica
+        .catch_up_total_bytes
+        .saturating_sub(replica.catch_up_done_bytes);
+    let minutes = replica.catch_up_seconds_left.map(|it| it.div_ceil(60));
+    let time = minutes.map_or_else(String::new, |it| format!(", about {it} min"));
+    let (node, role, mib) = (replica.node, &replica.role, bytes.div_ceil(1 << 20));
+    format!("{node} ({role}, {mib} MiB left to copy{time})")
 }
 
 async fn list(cluster: &mut ClusterClient<Connection>, is_json: bool) -> anyhow::Result<()> {
@@ -134,6 +146,7 @@ async fn list(cluster: &mut ClusterClient<Connection>, is_json: bool) -> anyhow:
             node => node.to_string(),
         };
         let replicas = shard.replicas.iter().map(|replica| match &*replica.role {
+            _ if replica.catch_up_total_bytes > 0 => copying(replica),
             "voter" => replica.node.to_string(),
             role => format!("{} ({role})", replica.node),
         });

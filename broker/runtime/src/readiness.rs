@@ -19,6 +19,7 @@ use warren_cluster_core::ids::{NodeId, ReplicaId, ShardId};
 use warren_cluster_core::lane::ShardStatus;
 use warren_cluster_core::members::{Directory, NodeState, Replicas};
 use warren_cluster_core::placement;
+use warren_cluster_core::timing::STALLED_PUBLISH_MILLIS;
 
 use self::impediment::Withdrawal;
 use crate::broker::Broker;
@@ -67,7 +68,11 @@ pub async fn watch(readiness: Arc<Readiness>, broker: Arc<Broker>, cluster: Arc<
         if !broker.lane().is_behind() {
             leader_seen = Instant::now();
         }
-        if leader_seen.elapsed() > PARTITION_LIMIT {
+        if broker.lane().is_behind() && broker.lane().disk_wait_millis() >= STALLED_PUBLISH_MILLIS {
+            // The node is about to disconnect its publishers, which must not be sent back to it.
+            verdict = Err("the node's disk does not respond".to_owned());
+            catch_up = Some((CatchUp::default(), Instant::now()));
+        } else if leader_seen.elapsed() > PARTITION_LIMIT {
             verdict = Err("the node cannot reach a majority of the cluster".to_owned());
             catch_up = Some((CatchUp::default(), Instant::now()));
         } else if let Some((progress, since)) = &mut catch_up {

@@ -149,6 +149,9 @@ impl SegmentId {
     /// Stands for a missing segment. A body with this location is not stored on this node.
     pub const NOWHERE: Self = Self(0);
 
+    /// The count of the numbers in each series.
+    pub const NUMBERS: u32 = Self::MEMORY;
+
     const COMPACTED: u32 = 1 << 31;
     const MEMORY: u32 = 1 << 30;
 

@@ -82,6 +82,8 @@ pub struct CatchUp {
     /// The size of the transfer. It includes the missing bodies once the checkpoint has arrived.
     pub total_bytes: u64,
     pub waits_for_space: bool,
+    /// An estimate from the recent rate. It is `None` unless bodies are arriving.
+    pub seconds_left: Option<u64>,
 }
 
 /// The state of a node's disk, for status and placement.

@@ -57,6 +57,11 @@ pub fn start_write_back(file: &File, offset: u64, len: u64) -> io::Result<()> {
     }
 }
 
+/// Makes reads of this descriptor fetch only the requested bytes. It is only advice.
+pub fn disable_read_ahead(file: &File) {
+    let _ = rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::Random);
+}
+
 /// Opens a file for writes that bypass the page cache and are aligned to [`BLOCK_BYTES`].
 ///
 /// Returns `None` if that fails, or if the file system is neither ext4 nor XFS. Those two are known

@@ -74,6 +74,7 @@ described! {
         caught_up: bool,
         copied_bytes: u64,
         total_bytes: u64,
+        seconds_left: Option<u64>,
     }
 
     struct NodeImpact {
@@ -180,6 +181,7 @@ fn shard(shard: proto::Shard, health: &Health) -> ClusterShard {
         caught_up: it.caught_up,
         copied_bytes: it.catch_up_done_bytes,
         total_bytes: it.catch_up_total_bytes,
+        seconds_left: it.catch_up_seconds_left,
     });
     ClusterShard {
         id: shard.id,

@@ -232,6 +232,7 @@ pub fn replicas(
             caught_up: is_caught_up(overview, status, id),
             catch_up_done_bytes: catch_up.done_bytes,
             catch_up_total_bytes: catch_up.total_bytes,
+            catch_up_seconds_left: catch_up.seconds_left,
         }
     });
     replicas.collect()

@@ -27,6 +27,7 @@ impl<M: Machine, T: Copy> Lane<M, T> {
                     }
                 }
                 Event::Resume { shard, key } => self.bodies_loaded(shard, key, now),
+                Event::Verified { shard, bodies } => Rebuild::of(self).reuse_bodies(shard, &bodies),
                 Event::Relocate(relocation) => self.relocate(relocation),
                 Event::CheckpointDurable { shard, index } => {
                     self.shards.dirty.insert(shard);

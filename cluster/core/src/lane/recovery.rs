@@ -277,12 +277,14 @@ impl<M: Machine> RestoredShards<M> {
         recovery: &mut Recovery,
         disk: &mut dyn RecoveryDisk,
     ) -> Result<(), Error> {
+        let incomplete = self.queues.iter().filter(|it| !it.tail.is_empty());
+        let incomplete = Vec::from_iter(incomplete.map(|it| it.state.shard()));
         let live = |shard, key, ids, out: &mut Vec<LiveRef>| {
             if let Ok(restoring) = self.shard(shard) {
                 restoring.live(key, ids, out);
             }
         };
-        for relocation in recovery.relocations(disk, live) {
+        for relocation in recovery.relocations(disk, &incomplete, live) {
             let mut bodies = recovery.log().bodies(relocation.shard);
             self.shard(relocation.shard)?
                 .relocate(&relocation, &mut bodies);

@@ -58,6 +58,8 @@ impl View<'_> {
 pub(super) struct References {
     pub(super) count: u64,
     pub(super) bytes: u64,
+    /// The value of `count` when the shard's last checkpoint began.
+    pub(super) checkpointed: u64,
 }
 
 /// One shard's view of the message store.

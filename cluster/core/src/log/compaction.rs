@@ -22,7 +22,7 @@ use crate::log::disk::{FileName, RecoveryDisk};
 use crate::log::read_cache::Extents;
 use crate::log::record::{At, HEAD_BYTES, Head, Kind, SEGMENT_HEAD_BYTES};
 use crate::log::runs::Run;
-use crate::log::segments::Segments;
+use crate::log::segments::{Segments, Urgency};
 use crate::log::{Event, Job, Log, Position, Relocation};
 use crate::machine::LiveRef;
 
@@ -290,12 +290,12 @@ impl Log {
         if self.full {
             return None;
         }
-        let (spared, free_space) = (self.segments_spared(), self.space_for_copies());
+        let (urgency, free_space) = (self.urgency(), self.space_for_copies());
         let tail = self.compacted.tail().number();
         let main = &self.store.segments;
         let covers = &self.checkpoints.covers;
         let erased = || main.victim_among(&self.erasure.segments, covers);
-        if let Some(number) = main.victim(spared, free_space, covers).or_else(erased) {
+        if let Some(number) = main.victim(urgency, free_space, covers).or_else(erased) {
             // The copies take free space, which the next compaction needs again.
             if self.is_short_of_space() {
                 self.not_recyclable.insert(number);
@@ -303,7 +303,13 @@ impl Log {
             return Some(Victim::new(SegmentId(number), main, tail));
         }
         let compacted = &self.store.compacted;
-        let number = compacted.victim(spared.min(1), free_space, &BTreeMap::new())?;
+        // Copies expire in about the order of their writing, so only a shortage justifies copying
+        // them again early.
+        let urgency = match urgency {
+            Urgency::High => urgency,
+            _ => Urgency::Low { spared: 1 },
+        };
+        let number = compacted.victim(urgency, free_space, &BTreeMap::new())?;
         let id = SegmentId::compacted(number);
         Some(Victim::new(id, compacted, tail))
     }
@@ -469,10 +475,12 @@ impl Log {
 }
 
 /// Finds the copies of all referenced bodies whose segments are deleted. A body without a copy is
-/// relocated to [`SegmentId::NOWHERE`].
+/// relocated to [`SegmentId::NOWHERE`]. The newest copies are read first, and none of a shard is
+/// sought before the segment that `oldest` returns.
 pub(super) fn find(
     log: &Log,
     disk: &mut dyn RecoveryDisk,
+    oldest: impl Fn(ShardId) -> u32,
     mut live: impl FnMut(ShardId, u64, RangeInclusive<u64>, &mut Vec<LiveRef>),
 ) -> Vec<Relocation> {
     let mut missing = BTreeMap::new();
@@ -493,16 +501,23 @@ pub(super) fn find(
     for number in compacted.ghosts() {
         query(compacted, number, SegmentId::compacted(number));
     }
-    if missing.is_empty() {
-        return Vec::new();
+    let mut sought = BTreeMap::<ShardId, usize>::new();
+    for (shard, ..) in missing.keys() {
+        *sought.entry(*shard).or_default() += 1;
     }
-    for number in compacted.existing_numbers() {
+    for number in Vec::from_iter(compacted.numbers_from(0)).into_iter().rev() {
+        sought.retain(|shard, count| *count > 0 && oldest(*shard) <= number);
+        if sought.is_empty() {
+            break;
+        }
         scan(log, number, disk, |head, to, len| {
             let owner = (head.shard, head.term, head.index);
             if let Some((_, wanted, copy)) = missing.get_mut(&owner)
                 && *wanted == len
+                && copy.is_none_or(|it: BodyLocation| it.segment == to.segment)
+                && copy.replace(to).is_none()
             {
-                *copy = Some(to);
+                sought.entry(head.shard).and_modify(|count| *count -= 1);
             }
         });
     }

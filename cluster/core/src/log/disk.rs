@@ -12,8 +12,9 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use crate::ids::{SegmentId, ShardId};
+use crate::ids::{Index, ReplicaId, SegmentId, ShardId};
 pub use crate::log::contents::Contents;
+use crate::log::{CopyLabel, Position};
 
 /// A file in a lane's directory. Its name on disk is its `Display` form.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -29,6 +30,12 @@ pub enum FileName {
         shard: ShardId,
         number: u64,
     },
+    /// An empty file. It says that the compacted bodies from this position on include a part of a
+    /// replica's copy.
+    PartialCopy {
+        label: CopyLabel,
+        from: Position,
+    },
 }
 
 impl fmt::Display for FileName {
@@ -40,6 +47,16 @@ impl fmt::Display for FileName {
             Self::Segment(id) => write!(f, "log-{:010}.segment", id.number()),
             Self::Checkpoint { shard, number } => write!(f, "shard-{shard}-{number}.checkpoint"),
             Self::CheckpointPart { shard, number } => write!(f, "shard-{shard}-{number}.part"),
+            Self::PartialCopy { label, from } => {
+                let CopyLabel {
+                    shard,
+                    replica,
+                    epoch,
+                    index,
+                } = label;
+                let (replica, from) = (replica.0, from.as_u64());
+                write!(f, "shard-{shard}-{replica}-{epoch}-{index}-{from}.copy")
+            }
         }
     }
 }
@@ -65,7 +82,20 @@ impl FileName {
             return (id.number() == number && !id.is_memory()).then_some(Self::Segment(id));
         }
         let (shard, number) = stem.strip_prefix("shard-")?.split_once('-')?;
-        let (shard, number) = (ShardId(shard.parse().ok()?), number.parse().ok()?);
+        let shard = ShardId(shard.parse().ok()?);
+        if kind == "copy" {
+            let mut words = number.split('-').map(str::parse);
+            let mut next = || words.next()?.ok();
+            let label = CopyLabel {
+                shard,
+                replica: ReplicaId(next()?),
+                epoch: u32::try_from(next()?).ok()?,
+                index: Index(next()?),
+            };
+            let from = Position::from_u64(next()?);
+            return Some(Self::PartialCopy { label, from });
+        }
+        let number = number.parse().ok()?;
         match kind {
             "checkpoint" => Some(Self::Checkpoint { shard, number }),
             "part" => Some(Self::CheckpointPart { shard, number }),
@@ -118,7 +148,7 @@ pub enum Op {
 }
 
 /// The disk thread that performs an operation. Separate threads keep slow operations from delaying
-/// the log's sync. Operations keep their order only within one queue.
+/// the log's sync. Writes keep their order only within one queue, and reads keep no order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Queue {
     /// Writes to the main log.

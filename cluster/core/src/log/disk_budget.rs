@@ -8,9 +8,10 @@
 //! - While that reserve is short, a dead segment is kept for those entries or freed for a
 //!   checkpoint.
 
-use crate::ids::ShardId;
+use crate::ids::{SegmentId, ShardId};
 use crate::log::Log;
 use crate::log::record::HEAD_BYTES;
+use crate::log::segments::Urgency;
 use crate::machine::Allowance;
 
 /// The space that a segment with a single entry needs for its header, marks and seal.
@@ -19,6 +20,11 @@ const LARGE_MARGIN_BYTES: u64 = 1024;
 const REFERENCE_BYTES: u64 = 28;
 /// The space of the smallest checkpoint, which is one block of the file system.
 const CHECKPOINT_BYTES_MIN: u64 = 4096;
+
+/// The log counts as full from this segment number on. The remaining numbers let consumers empty it.
+pub(super) const NUMBERS_MAX: u32 = SegmentId::NUMBERS - (1 << 20);
+/// Compaction becomes more eager once the free space is less than this multiple of the dead bytes.
+const FREE_PER_DEAD_BYTE: u64 = 3;
 
 /// The estimated size of the queue shards' next checkpoints, in bytes.
 #[derive(Default)]
@@ -56,7 +62,8 @@ impl Log {
         // cannot use one.
         let enough =
             free.saturating_add(self.recycled_bytes()) >= kept && free >= self.free_disk_limit;
-        (enough && !self.full).then(|| free.saturating_sub(kept.max(self.free_disk_limit)))
+        (enough && !self.full && !self.is_used_up)
+            .then(|| free.saturating_sub(kept.max(self.free_disk_limit)))
     }
 
     fn kept_bytes(&self) -> u64 {
@@ -238,10 +245,37 @@ impl Log {
         if self.tail_holds_reserve() {
             self.main.seal_early();
         }
-        if was_short || self.is_short_of_space() {
+        self.is_used_up = self.highest_number() >= NUMBERS_MAX;
+        let space = self.space_with_recycled().unwrap_or(0);
+        self.has_much_dead_space = space / FREE_PER_DEAD_BYTE < self.store.segments.dead_bytes();
+        if was_short || self.is_short_of_space() || self.has_much_dead_space {
             self.needs_check = true;
             self.copies.needs_check = true;
         }
+    }
+
+    pub(super) fn highest_number(&self) -> u32 {
+        self.main
+            .tail()
+            .number()
+            .max(self.compacted.tail().number())
+    }
+
+    pub(super) fn note_checkpoint_references(&mut self, shard: ShardId) {
+        let references = self.references.entry(shard).or_default();
+        references.checkpointed = references.count;
+    }
+
+    /// The size of the shard's last checkpoint, corrected for the messages that it has gained or
+    /// lost since.
+    pub(super) fn next_checkpoint_bytes(&self, shard: ShardId) -> u64 {
+        let references = self.references.get(&shard);
+        let (now, then) = references.map_or((0, 0), |it| (it.count, it.checkpointed));
+        let rest = self
+            .checkpoints
+            .bytes(shard)
+            .saturating_sub(then * REFERENCE_BYTES);
+        rest + now * REFERENCE_BYTES
     }
 
     /// Estimates the size of the next checkpoints, which may be far larger than the previous ones.
@@ -297,7 +331,12 @@ impl Log {
     /// and the next start need a file.
     pub(super) fn needs_recycled_space(&self) -> bool {
         let covers = &self.checkpoints.covers;
-        let has_victim = || self.store.segments.victim(0, u64::MAX, covers).is_some();
+        let has_victim = || {
+            self.store
+                .segments
+                .victim(Urgency::High, u64::MAX, covers)
+                .is_some()
+        };
         if self.recycled.is_empty() || self.main.waits_for_file() {
             return false;
         }

@@ -17,6 +17,7 @@
 mod bodies;
 mod check;
 pub mod checkpoint_file;
+mod checkpoint_policy;
 mod checkpoints;
 mod compaction;
 mod contents;
@@ -26,6 +27,7 @@ mod disk_budget;
 mod erasure;
 mod memory;
 mod operations;
+mod partial_copies;
 mod position;
 mod read_cache;
 pub mod record;
@@ -33,7 +35,6 @@ mod record_index;
 mod recovery;
 mod recycled;
 mod repair;
-mod replay_limit;
 mod runs;
 mod segments;
 mod series;
@@ -65,14 +66,13 @@ use crate::log::write_cache::WriteCache;
 pub use bodies::View;
 pub use damage::CorruptBody;
 pub use disk_budget::ReserveUse;
+pub use partial_copies::{CopyLabel, SavedBody};
 pub use position::Position;
 pub use record::HardState;
 pub use recovery::{CheckpointError, Item, Recovery};
 pub use sync_times::WriteTimes;
 pub use transfer::DurableCheckpoint;
 
-/// After this many appended bytes, the log checks whether a checkpoint is due.
-const CHECK_BYTES: u64 = 1 << 20;
 /// The free space that is required for a nearly empty checkpoint.
 const SMALL_CHECKPOINT_BYTES: u64 = 1 << 20;
 
@@ -129,6 +129,12 @@ pub enum Event {
         offset: u64,
         bytes: Bytes,
     },
+    /// These bodies of the shard's partial copy are intact. They must be retained before the next
+    /// [`Log::submit`], or they may be deleted.
+    Verified {
+        shard: ShardId,
+        bodies: Vec<SavedBody>,
+    },
 }
 
 /// The old and the new location of a body that was copied.
@@ -178,6 +184,8 @@ pub struct Status {
     pub references: u64,
     /// The number of completed writes to the main log.
     pub syncs: u64,
+    /// The percentage of the segment numbers that the log has used up.
+    pub used_numbers_percent: u32,
 }
 
 /// A lane's write-ahead log and message store.
@@ -219,6 +227,8 @@ pub struct Log {
     free_disk_limit: u64,
     /// A replica waits for disk space ([`Log::set_space_wanted`]).
     is_space_wanted: bool,
+    /// At the last measurement, dead bytes took much of the space that the log may use.
+    has_much_dead_space: bool,
     sync_times: sync_times::SyncTimes,
     /// Each shard's references to bodies on disk.
     references: BTreeMap<ShardId, bodies::References>,
@@ -229,6 +239,8 @@ pub struct Log {
     not_recyclable: BTreeSet<u32>,
     /// A file could not be created or written, because the disk is full.
     full: bool,
+    /// The segment numbers are nearly used up ([`disk_budget::NUMBERS_MAX`]).
+    is_used_up: bool,
     /// The number of times that a full disk has lost adopted bodies ([`Log::adopted_losses`]).
     adopted_losses: u64,
     /// Intact copies from other nodes that are being written to replace corrupt bodies.
@@ -237,6 +249,7 @@ pub struct Log {
     /// The number of [`Log::hold_checkpoint`] calls per shard that are not released yet.
     held: BTreeMap<ShardId, u32>,
     checkpoint_reads: VecDeque<transfer::Wanted>,
+    partial_copies: partial_copies::PartialCopies,
 }
 
 /// The purpose of a disk operation.
@@ -257,6 +270,10 @@ enum Job {
         offset: u64,
     },
     Read,
+    /// The creation of a partial copy's marker.
+    Marker,
+    /// A read that verifies this shard's partial copy.
+    Verify(ShardId),
 }
 
 impl Log {
@@ -309,6 +326,7 @@ impl Log {
             free_disk_bytes: u64::MAX,
             free_disk_limit: 0,
             is_space_wanted: false,
+            has_much_dead_space: false,
             sync_times: sync_times::SyncTimes::default(),
             references: BTreeMap::new(),
             estimate: disk_budget::Estimate::default(),
@@ -316,11 +334,13 @@ impl Log {
             arriving_bytes: 0,
             not_recyclable: BTreeSet::new(),
             full: false,
+            is_used_up: false,
             adopted_losses: 0,
             repaired: VecDeque::new(),
             syncs: 0,
             held: BTreeMap::new(),
             checkpoint_reads: VecDeque::new(),
+            partial_copies: partial_copies::PartialCopies::default(),
             options,
         }
     }
@@ -510,6 +530,7 @@ impl Log {
             memory_bytes: self.store.memory.bytes(),
             references: self.references.values().map(|it| it.count).sum(),
             syncs: self.syncs,
+            used_numbers_percent: self.highest_number() / (disk_budget::NUMBERS_MAX / 100),
         }
     }
 }
@@ -552,71 +573,6 @@ impl Log {
         self.checkpoints.is_idle() && (!self.full || self.free_disk_bytes > SMALL_CHECKPOINT_BYTES)
     }
 
-    /// Checks whether a checkpoint is due, if enough has changed since the last check.
-    fn check_for_checkpoint(&mut self) {
-        if !self.needs_check && self.unchecked_bytes < CHECK_BYTES {
-            return;
-        }
-        self.needs_check = false;
-        self.unchecked_bytes = 0;
-        self.wanted = if self.has_space_for_checkpoint() {
-            self.due()
-        } else {
-            None
-        };
-    }
-
-    /// The number of newest sealed segments that are kept even if they are sparse. It is 0 if disk
-    /// space is short.
-    fn segments_spared(&self) -> usize {
-        if self.is_short_of_space() {
-            0
-        } else {
-            self.options.segments_target
-        }
-    }
-
-    fn due(&self) -> Option<ShardId> {
-        let has_much_log = |(shard, bytes): &(&ShardId, &u64)| {
-            let previous = self.checkpoints.bytes(**shard);
-            let interval = checkpoints::interval(self.options.checkpoint_bytes, previous);
-            self.may_checkpoint(**shard) && **bytes > interval
-        };
-        let long = || {
-            self.appended
-                .iter()
-                .find(has_much_log)
-                .map(|(shard, _)| *shard)
-        };
-        let due = self.due_to_free().or_else(long);
-        due.or_else(|| self.due_to_limit_replay())
-    }
-
-    /// Whether a new checkpoint of the shard may begin. It may not while one is being written or is
-    /// held. A hold is ignored if disk space is short, because it only saves work.
-    fn may_checkpoint(&self, shard: ShardId) -> bool {
-        let is_held = self.held.contains_key(&shard) && !self.is_short_of_space();
-        self.checkpoints.shard() != Some(shard) && !is_held
-    }
-
-    /// A shard whose checkpoint would allow a file to be deleted.
-    fn due_to_free(&self) -> Option<ShardId> {
-        let covers = &self.checkpoints.covers;
-        let spared = self.segments_spared();
-        let may = |shard| self.may_checkpoint(shard);
-        // A checkpoint that began in the current segment lacks only entries that were not applied
-        // then. The next checkpoint therefore waits for a new segment, unless there is no space for
-        // that segment.
-        let helps = |shard: ShardId| {
-            let cover = covers.get(&shard).copied().unwrap_or_default();
-            let lags = || spared == 0 && self.applied.get(&shard) > Some(&cover.index);
-            (cover.begun.number() < self.main.tail().number() || lags()) && may(shard)
-        };
-        let pinning = self.store.segments.pinning(spared, covers, helps);
-        let erased = || self.erasure.checkpoints.iter().copied().find(|it| may(*it));
-        pinning.or_else(erased)
-    }
-
     /// The shard whose checkpoint is in progress.
     #[must_use]
     pub fn checkpoint_shard(&self) -> Option<ShardId> {
@@ -653,9 +609,10 @@ impl Log {
             number: 0,
             begun,
             replay_from: self.replay_from,
-            compacted: self.compacted.tail().number(),
+            compacted: self.compacted.tail().number().min(self.first_fresh_copy()),
             floor: self.floors.get(&shard).copied().unwrap_or_default(),
         });
+        self.note_checkpoint_references(shard);
         self.appended_before = self.appended.insert(shard, 0).unwrap_or(0);
         self.erasure.checkpoints.remove(&shard);
         self.wanted = None;

@@ -62,6 +62,7 @@ impl Log {
         self.submit_checkpoint(ops);
         self.submit_checkpoint_reads(ops);
         self.submit_reads(ops);
+        self.submit_partial_copies(ops);
     }
 
     fn create_file(&mut self, now: Instant, ops: &mut Vec<Op>) {
@@ -74,6 +75,10 @@ impl Log {
         let zeroed = self.main.zeroed_bytes(number);
         let usual = zeroed <= u64::from(self.options.segment_bytes);
         let file = FileName::Segment(SegmentId(number));
+        if number >= SegmentId::NUMBERS {
+            // The log has counted as full for a million segments, and now waits like one.
+            return;
+        }
         let is_early = number > self.main.tail().number();
         if is_early && self.checkpoints_lack_space() {
             return;
@@ -146,7 +151,7 @@ impl Log {
             self.copies.needs_check = true;
             self.needs_check = true;
             let covers = &self.checkpoints.covers;
-            for (number, used) in self.store.segments.take_dead(covers, u32::MAX) {
+            for (number, used) in self.store.segments.take_dead(covers, |_| false) {
                 self.store.extents.forget(SegmentId(number));
                 let usual = !self.not_recyclable.remove(&number)
                     && number >= self.first
@@ -161,7 +166,8 @@ impl Log {
                 self.remove(FileName::Segment(SegmentId(number)), ops);
             }
             let sealed = self.store.segments.sealed_count();
-            self.recycled.set_sealed(sealed);
+            self.recycled
+                .set_demand(sealed, self.segments_between_checkpoints());
         }
         let roomy = self.free_disk_bytes / ROOMY_SEGMENTS > u64::from(self.options.segment_bytes);
         self.recycled.set_conditions(roomy, self.main.is_ahead());
@@ -177,7 +183,8 @@ impl Log {
         if self.store.compacted.take_changed(now) {
             self.copies.needs_check = true;
             let fresh = self.first_fresh_copy();
-            for (number, _) in self.store.compacted.take_dead(&BTreeMap::new(), fresh) {
+            let is_held = |number| number >= fresh || self.partial_copies.holds(number);
+            for (number, _) in self.store.compacted.take_dead(&BTreeMap::new(), is_held) {
                 let segment = SegmentId::compacted(number);
                 self.store.extents.forget(segment);
                 self.remove(FileName::Segment(segment), ops);
@@ -185,7 +192,7 @@ impl Log {
         }
     }
 
-    fn remove(&mut self, file: FileName, ops: &mut Vec<Op>) {
+    pub(super) fn remove(&mut self, file: FileName, ops: &mut Vec<Op>) {
         let token = Self::token(&mut self.last_token);
         self.issue(Job::Remove, Op::Remove { file, token }, ops);
     }
@@ -271,6 +278,14 @@ impl Log {
                         bytes,
                     });
                 }
+                Ok(())
+            }
+            (Job::Verify(shard), result) => {
+                let bytes = match result {
+                    Ok(Data::Bytes(bytes)) => bytes,
+                    _ => Bytes::new(),
+                };
+                self.verify(shard, completion.token, &bytes);
                 Ok(())
             }
             (job, Ok(_)) => {
@@ -362,12 +377,13 @@ impl Log {
             }
             Job::Checkpoint => {
                 if let Progress::Durable { shard, index } = self.checkpoints.complete() {
-                    self.store.segments.recheck();
+                    let cover = &self.checkpoints.covers[&shard];
+                    self.store.segments.cover(shard, cover);
                     self.events
                         .push_back(Event::CheckpointDurable { shard, index });
                 }
             }
-            Job::Read | Job::CheckpointRead { .. } => {}
+            Job::Read | Job::CheckpointRead { .. } | Job::Marker | Job::Verify(_) => {}
         }
     }
 
@@ -429,6 +445,8 @@ impl Log {
                 self.request_checkpoint(*shard);
                 return Ok(());
             }
+            // Both only save work.
+            Job::Marker | Job::Verify(_) => return Ok(()),
             Job::Log | Job::Compacted | Job::Checkpoint => "write",
             Job::NextFile { .. } | Job::CompactedFile { .. } => "creation",
             Job::Remove => "removal",

@@ -228,29 +228,33 @@ impl Extents {
         for read in self.reads.iter_mut().filter(|read| read.token.is_none()) {
             ops.push(read.issue(token()));
         }
-        if self.is_busy() {
-            return;
-        }
-        let count = self.wants.len().min(WANTS_PER_STEP);
-        let mut wants: Vec<Want> = self.wants.drain(..count).collect();
-        wants.sort_unstable();
-        wants.dedup();
-        for want in wants {
-            let known = span(want.place, want.range.max(want.len));
-            if self.is_settled(&want) {
-                if !want.ahead {
-                    resumes.push((want.shard, want.key));
+        // Requests are served in their order of arrival, so that queues take turns. Those that can
+        // start together are sorted, so that neighbours share a read.
+        let mut budget = WANTS_PER_STEP;
+        while budget > 0 && !self.wants.is_empty() && !self.is_busy() {
+            let count = self
+                .wants
+                .len()
+                .min(budget)
+                .min(READS_MAX - self.reads.len());
+            budget -= count;
+            let mut wants: Vec<Want> = self.wants.drain(..count).collect();
+            wants.sort_unstable();
+            wants.dedup();
+            for want in wants {
+                let known = span(want.place, want.range.max(want.len));
+                if self.is_settled(&want) {
+                    want.notify(resumes);
+                } else if let Some(read) = self.reads.iter_mut().find(|it| it.passes(&want, known))
+                {
+                    read.join(want);
+                } else if !self.is_busy() {
+                    let mut read = self.start(want, known);
+                    ops.push(read.issue(token()));
+                    self.reads.push(read);
+                } else if !want.ahead {
+                    self.wants.push_front(want);
                 }
-            } else if let Some(read) = self.reads.iter_mut().find(|it| it.passes(&want, known)) {
-                read.join(want);
-            } else if self.is_busy() {
-                if !want.ahead {
-                    self.wants.push_back(want);
-                }
-            } else {
-                let mut read = self.start(want, known);
-                ops.push(read.issue(token()));
-                self.reads.push(read);
             }
         }
     }
@@ -685,6 +689,23 @@ mod tests {
         let (ops, _) = plan(&mut extents);
         let read: u32 = spans(&ops).iter().map(|(_, len)| len).sum();
         assert!(read <= 8 * ENTRY_BYTES, "all want the same: {read}");
+    }
+
+    #[test]
+    fn later_request_for_an_older_body_does_not_overtake_a_waiting_one() {
+        let mut extents = Extents::new(64 << 20);
+        let mut want = |key, entry: usize| {
+            let (place, len) = bodies(2).nth(entry * BODIES as usize).expect("endless");
+            extents.want(ShardId(1), key, place, len);
+            extents.want_next(ShardId(1), key, &mut std::iter::empty());
+        };
+        (1..=READS_MAX).for_each(|it| want(it as u64, it));
+        want(0, 0);
+        let resumes = {
+            let (ops, _) = plan(&mut extents);
+            answer(&mut extents, &ops)
+        };
+        assert!(resumes.iter().map(|it| it.1).eq(1..=READS_MAX as u64));
     }
 
     #[test]

@@ -85,7 +85,7 @@ impl Recovery {
         let files = disk.list().map_err(|source| Error::List { source })?;
         let mut main = BTreeMap::new();
         let mut compacted = BTreeMap::new();
-        let mut found = Vec::new();
+        let (mut found, mut markers) = (Vec::new(), Vec::new());
         for (file, len) in files {
             match file {
                 FileName::Segment(id) if id.is_compacted() => {
@@ -95,6 +95,7 @@ impl Recovery {
                     main.insert(id.number(), len);
                 }
                 FileName::Checkpoint { number, .. } => found.push((number, file, len)),
+                FileName::PartialCopy { label, from } => markers.push((from, label)),
                 FileName::CheckpointPart { .. } => {
                     disk.remove(file).map_err(disk_error("removal", file))?;
                 }
@@ -133,6 +134,13 @@ impl Recovery {
         for (number, len) in compacted {
             let used = u32::try_from(len).unwrap_or(u32::MAX);
             recovery.log.store.compacted.found(number, used);
+        }
+        markers.sort_unstable();
+        for (from, label) in markers {
+            recovery
+                .log
+                .partial_copies
+                .found(label, from, compacted_last);
         }
         recovery.find_segments(&main, disk)?;
         Ok(recovery)
@@ -463,14 +471,21 @@ impl Recovery {
     /// that are known to be committed are applied. `live` calls [`crate::machine::Machine::live`].
     ///
     /// A body without a copy is relocated to [`SegmentId::NOWHERE`]. Either an unapplied entry has
-    /// settled it, or its copy was found to be corrupt in this run or an earlier one.
+    /// settled it, or its copy was found to be corrupt in this run or an earlier one. The shards in
+    /// `incomplete` have such entries, so a search through all their copies would often be in vain.
     #[must_use]
     pub fn relocations(
         &mut self,
         disk: &mut dyn RecoveryDisk,
+        incomplete: &[ShardId],
         live: impl FnMut(ShardId, u64, RangeInclusive<u64>, &mut Vec<LiveRef>),
     ) -> Vec<Relocation> {
-        compaction::find(&self.log, disk, live)
+        // The margin is for checkpoints of 0.5.0, which ignore the copies that are in flight.
+        let oldest = |shard| match self.checkpoints.get(&shard) {
+            Some(it) if incomplete.contains(&shard) => it.header.compacted.saturating_sub(1),
+            _ => 0,
+        };
+        compaction::find(&self.log, disk, oldest, live)
     }
 
     /// Returns the log, which is ready for appends.
@@ -486,6 +501,9 @@ impl Recovery {
         log.compacted.skip_to(log.store.compacted.named() + 1);
         let next = log.compacted.tail().number();
         log.store.compacted.skip_to(next);
+        for shard in self.checkpoints.keys() {
+            log.note_checkpoint_references(*shard);
+        }
         log
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! Invariants:
 //! - With `sealed` segments, the pool holds at most `SEGMENTS_FEW - sealed` files or a quarter of
-//!   `sealed`, and never more than [`RECYCLED_MAX`].
+//!   `sealed`, and no more than [`RECYCLED_MAX`]. It holds more if one large checkpoint frees more.
 //! - It holds at most one file if disk space is low or no file was needed for [`BUSY_MILLIS`]. The
 //!   log's prepared next file counts as that one, unless disk space is low.
 
@@ -24,6 +24,8 @@ pub(super) struct Recycled {
     busy_until: Instant,
     /// The number of the log's sealed segments that are still needed.
     sealed: usize,
+    /// The number of segments that the largest checkpoint frees together.
+    per_checkpoint: usize,
     /// The disk has space for many more segments.
     roomy: bool,
     /// The file after the current segment already exists.
@@ -52,9 +54,8 @@ impl Recycled {
         self.busy_until = now.plus_millis(BUSY_MILLIS);
     }
 
-    /// Sets the number of sealed segments that are still needed.
-    pub(super) fn set_sealed(&mut self, sealed: usize) {
-        self.sealed = sealed;
+    pub(super) fn set_demand(&mut self, sealed: usize, per_checkpoint: usize) {
+        (self.sealed, self.per_checkpoint) = (sealed, per_checkpoint);
     }
 
     /// Sets the conditions that determine the size of the pool.
@@ -71,7 +72,9 @@ impl Recycled {
     pub(super) fn surplus(&mut self, now: Instant) -> Option<u32> {
         let kept = if now < self.busy_until && self.roomy {
             let few = SEGMENTS_FEW.saturating_sub(self.sealed);
-            few.max(self.sealed / 4).clamp(1, RECYCLED_MAX)
+            few.max(self.sealed / 4)
+                .clamp(1, RECYCLED_MAX)
+                .max(self.per_checkpoint)
         } else {
             self.idle_size()
         };
@@ -99,7 +102,7 @@ mod tests {
     fn kept(sealed: usize, now: Instant, (roomy, ahead): (bool, bool)) -> usize {
         let mut recycled = Recycled::default();
         recycled.wanted(Instant::default());
-        recycled.set_sealed(sealed);
+        recycled.set_demand(sealed, 0);
         recycled.set_conditions(roomy, ahead);
         (0..20).for_each(|number| recycled.add(number));
         while recycled.surplus(now).is_some() {}

@@ -2,6 +2,7 @@
 //! covers.
 //!
 //! Invariants:
+//! - The table has only the segments that exist, so no cost depends on their numbers.
 //! - `live_count` is the number of references that machines hold into the segment.
 //! - A shard pins a segment until its durable checkpoint covers its last entry and hard state
 //!   there. Entries after the checkpoint that have an older term were replaced ([`Cover::covers`])
@@ -23,10 +24,10 @@ use crate::log::runs::{Run, Runs};
 
 const SETTLING_MILLIS: u64 = 1000;
 /// The write cache holds entries of this many of the newest segments.
-const CACHED_SEGMENTS: usize = 2;
+const CACHED_SEGMENTS: u32 = 2;
 /// This many segments before those show whether messages outlive the write cache. They are too new
 /// to be compacted.
-const RECENT_SEGMENTS: usize = 3;
+const RECENT_SEGMENTS: u32 = 3;
 
 /// The log records that a shard's durable checkpoint makes unnecessary.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -47,8 +48,11 @@ impl Cover {
 }
 
 pub(super) struct Segments {
-    first: u32,
+    /// In the order of their numbers.
     table: VecDeque<Segment>,
+    /// The number of the next segment to begin.
+    next: u32,
+    sealed_count: usize,
     /// Deleted segments that are still referenced.
     ghosts: BTreeMap<u32, Segment>,
     /// The largest number of a missing segment that was referenced.
@@ -59,17 +63,31 @@ pub(super) struct Segments {
     settles_at: Option<Instant>,
 }
 
+/// Which segments are freed by checkpoints and compaction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum State {
-    /// The segment is being written.
-    Open,
-    /// The segment is complete, and is never written again.
-    Sealed,
-    Gone,
+pub(super) enum Urgency {
+    /// Sparse segments, except for this many of the newest ones.
+    Low { spared: usize },
+    /// Dead bytes take much of the disk, so a segment that is a third dead is freed too.
+    Raised { spared: usize },
+    /// Space is short. A gain of a quarter is enough, so that purging one of several queues whose
+    /// messages are interleaved frees space.
+    High,
+}
+
+impl Urgency {
+    fn spared(self) -> usize {
+        match self {
+            Self::Low { spared } | Self::Raised { spared } => spared,
+            Self::High => 0,
+        }
+    }
 }
 
 pub(super) struct Segment {
-    state: State,
+    number: u32,
+    /// The segment is complete, and is never written again.
+    is_sealed: bool,
     /// The offset of the last record's end. It is 0 while the segment is open.
     used: u32,
     live_bytes: u64,
@@ -100,11 +118,19 @@ struct Pin {
     state: Position,
 }
 
+impl Pin {
+    fn is_covered_by(&self, cover: &Cover) -> bool {
+        cover.covers(self.index, self.term)
+            && (self.state == Position::default() || self.state < cover.begun)
+    }
+}
+
 impl Segment {
-    fn new(state: State, used: u32) -> Self {
+    fn new(number: u32) -> Self {
         Self {
-            state,
-            used,
+            number,
+            is_sealed: false,
+            used: 0,
             live_bytes: 0,
             live_count: 0,
             stuck: false,
@@ -146,7 +172,7 @@ impl Segment {
 
     /// Updates `settled`. Returns the time at which it will become true, if that is pending.
     fn settle(&mut self, now: Instant) -> Option<Instant> {
-        if self.state != State::Sealed || !self.is_sparse() {
+        if !self.is_sealed || !self.is_sparse() {
             (self.sparse_since, self.settled) = (None, false);
             return None;
         }
@@ -162,13 +188,12 @@ impl Segment {
         measured.map_or(unshared, |(_, bytes)| bytes.min(unshared))
     }
 
-    /// Whether compacting the segment frees enough space. If `spared` is 0, disk space is short and
-    /// a gain of a quarter is enough, so that purging one of several queues whose messages are
-    /// interleaved frees space.
-    fn is_worth_emptying(&self, spared: usize) -> bool {
-        match spared {
-            0 => self.copy_bytes() * 4 < u64::from(self.used) * 3,
-            _ => self.is_sparse() && self.settled,
+    /// Whether compacting the segment frees enough space.
+    fn is_worth_emptying(&self, urgency: Urgency) -> bool {
+        match urgency {
+            Urgency::Low { .. } => self.is_sparse() && self.settled,
+            Urgency::Raised { .. } => self.copy_bytes() * 3 < u64::from(self.used) * 2,
+            Urgency::High => self.copy_bytes() * 4 < u64::from(self.used) * 3,
         }
     }
 
@@ -190,11 +215,8 @@ impl Segment {
 
     /// The shards with records in this segment that their checkpoints do not cover.
     fn pinned_by(&self, covers: &BTreeMap<ShardId, Cover>) -> impl Iterator<Item = ShardId> {
-        let uncovered = |pin: &&Pin| {
-            let cover = covers.get(&pin.shard).copied().unwrap_or_default();
-            let state_uncovered = pin.state != Position::default() && pin.state >= cover.begun;
-            !cover.covers(pin.index, pin.term) || state_uncovered
-        };
+        let uncovered =
+            |pin: &&Pin| !pin.is_covered_by(&covers.get(&pin.shard).copied().unwrap_or_default());
         self.shards.iter().filter(uncovered).map(|pin| pin.shard)
     }
 
@@ -211,8 +233,9 @@ impl Segments {
     /// A series whose next segment is `number`.
     pub(super) fn new(number: u32) -> Self {
         Self {
-            first: number,
             table: VecDeque::new(),
+            next: number,
+            sealed_count: 0,
             ghosts: BTreeMap::new(),
             named: 0,
             changed: false,
@@ -220,60 +243,67 @@ impl Segments {
         }
     }
 
-    fn existing(&mut self, number: u32) -> Option<&mut Segment> {
-        let at = number.wrapping_sub(self.first) as usize;
+    #[inline]
+    fn position(&self, number: u32) -> Option<usize> {
+        // The newest segments are used most, and their numbers are usually consecutive.
+        let age = self.next.wrapping_sub(number) as usize;
+        let guess = self.table.len().wrapping_sub(age);
+        if self.table.get(guess).is_some_and(|it| it.number == number) {
+            return Some(guess);
+        }
         self.table
-            .get_mut(at)
-            .filter(|segment| segment.state != State::Gone)
+            .binary_search_by_key(&number, |it| it.number)
+            .ok()
+    }
+
+    #[inline]
+    fn get(&self, number: u32) -> Option<&Segment> {
+        self.table.get(self.position(number)?)
+    }
+
+    #[inline]
+    fn existing(&mut self, number: u32) -> Option<&mut Segment> {
+        let at = self.position(number)?;
+        self.table.get_mut(at)
+    }
+
+    /// The segments from this number on.
+    fn from(&self, number: u32) -> impl Iterator<Item = &Segment> {
+        let at = self.table.partition_point(|it| it.number < number);
+        self.table.range(at..)
     }
 
     /// Begins all segments up to and including this one, which the log's tail has reached.
     pub(super) fn begin_through(&mut self, number: u32) {
-        while self.next() <= number {
-            self.begin(self.next());
+        while self.next <= number {
+            self.begin(self.next);
         }
-    }
-
-    /// The number after the last segment in the table.
-    fn next(&self) -> u32 {
-        self.first + self.table.len() as u32
     }
 
     /// Makes `number` the next segment to begin. The skipped numbers never existed.
     pub(super) fn skip_to(&mut self, number: u32) {
-        if self.table.is_empty() {
-            self.first = self.first.max(number);
-        }
-        while self.next() < number {
-            self.table.push_back(Segment::new(State::Gone, 0));
-        }
+        self.next = self.next.max(number);
     }
 
     /// Adds an open segment. Earlier open segments stay open until [`Segments::seal`].
     pub(super) fn begin(&mut self, number: u32) {
-        self.put(number, Segment::new(State::Open, 0));
+        debug_assert!(self.table.back().is_none_or(|it| it.number < number));
+        self.table.push_back(Segment::new(number));
+        self.next = number + 1;
     }
 
     /// Adds a segment that was found at startup, with its used bytes.
     pub(super) fn found(&mut self, number: u32, used: u32) {
-        self.put(number, Segment::new(State::Sealed, used));
-        self.changed = true;
-    }
-
-    fn put(&mut self, number: u32, segment: Segment) {
-        if self.table.is_empty() {
-            self.first = number;
-        }
-        debug_assert!(number >= self.next());
-        self.skip_to(number);
-        self.table.push_back(segment);
+        self.begin(number);
+        self.seal(number, used);
     }
 
     /// Marks a segment as complete, after all its records are on disk.
     pub(super) fn seal(&mut self, number: u32, used: u32) {
         if let Some(segment) = self.existing(number) {
-            segment.state = State::Sealed;
             segment.used = used;
+            let was_open = !std::mem::replace(&mut segment.is_sealed, true);
+            self.sealed_count += usize::from(was_open);
             self.changed = true;
         }
     }
@@ -296,8 +326,7 @@ impl Segments {
     /// The known record starts around a range: the last one at or before its start, and the first
     /// one at or after its end.
     pub(super) fn starts_around(&self, place: BodyLocation, len: u32) -> (u32, Option<u32>) {
-        let at = place.segment.number().wrapping_sub(self.first) as usize;
-        let Some(segment) = self.table.get(at) else {
+        let Some(segment) = self.get(place.segment.number()) else {
             return (place.offset, None);
         };
         let from = segment.starts.before(place.offset).min(place.offset);
@@ -326,7 +355,7 @@ impl Segments {
             self.named = self.named.max(number);
             let ghost = self.ghosts.entry(number);
             ghost
-                .or_insert_with(|| Segment::new(State::Gone, u32::MAX))
+                .or_insert_with(|| Segment::new(number))
                 .retain(shard, key, id, len);
         }
     }
@@ -336,8 +365,7 @@ impl Segments {
         if let Some(segment) = self.existing(number) {
             let was_sparse = segment.is_sparse();
             let dead = segment.release(len);
-            let sealed = segment.state == State::Sealed;
-            if sealed && (dead || segment.is_sparse() != was_sparse) {
+            if segment.is_sealed && (dead || segment.is_sparse() != was_sparse) {
                 self.changed = true;
             }
         } else if let Some(ghost) = self.ghosts.get_mut(&number)
@@ -360,7 +388,19 @@ impl Segments {
         self.recheck();
     }
 
-    /// Schedules a check for dead segments, for example after a checkpoint has become durable.
+    /// Forgets the records that a shard's new checkpoint covers.
+    pub(super) fn cover(&mut self, shard: ShardId, cover: &Cover) {
+        for segment in self.table.iter_mut().filter(|it| !it.shards.is_empty()) {
+            let pins = &mut segment.shards;
+            pins.retain(|pin| pin.shard != shard || !pin.is_covered_by(cover));
+            if pins.is_empty() {
+                pins.shrink_to_fit();
+            }
+        }
+        self.recheck();
+    }
+
+    /// Schedules a check for dead segments.
     pub(super) fn recheck(&mut self) {
         self.changed = true;
     }
@@ -382,84 +422,77 @@ impl Segments {
         self.settles_at
     }
 
-    /// Removes the sealed segments before `end` that are no longer needed (rule 5). Returns their
-    /// numbers and used bytes.
+    /// Removes the sealed segments that are no longer needed (rule 5), unless they are held.
+    /// Returns their numbers and used bytes.
     pub(super) fn take_dead(
         &mut self,
         covers: &BTreeMap<ShardId, Cover>,
-        end: u32,
+        is_held: impl Fn(u32) -> bool,
     ) -> Vec<(u32, u32)> {
         let mut dead = Vec::new();
-        let first = self.first;
-        let numbered = (first..end).zip(self.table.iter_mut());
-        for (number, segment) in numbered {
-            let needed = segment.live_count > 0 || segment.is_pinned(covers);
-            if segment.state == State::Sealed && !needed {
-                dead.push((number, segment.used));
-                *segment = Segment::new(State::Gone, 0);
-            }
-        }
-        while self.table.len() > 1 && self.table[0].state == State::Gone {
-            self.table.pop_front();
-            self.first += 1;
-        }
+        self.table.retain(|it| {
+            let is_dead =
+                it.is_sealed && it.live_count == 0 && !it.is_pinned(covers) && !is_held(it.number);
+            dead.extend(is_dead.then_some((it.number, it.used)));
+            !is_dead
+        });
+        self.sealed_count -= dead.len();
         dead
     }
 
     /// Forgets a segment that recovery has removed after a torn write.
     pub(super) fn lost(&mut self, number: u32) {
-        if let Some(segment) = self.existing(number) {
-            *segment = Segment::new(State::Gone, 0);
+        if let Some(lost) = self.position(number).and_then(|at| self.table.remove(at)) {
+            self.sealed_count -= usize::from(lost.is_sealed);
         }
     }
 
-    pub(super) fn existing_numbers(&self) -> Vec<u32> {
-        let exists = |(_, segment): &(u32, &Segment)| segment.state != State::Gone;
-        let numbered = (self.first..).zip(&self.table).filter(exists);
-        numbered.map(|(number, _)| number).collect()
+    /// The numbers of the segments from `first` on.
+    pub(super) fn numbers_from(&self, first: u32) -> impl Iterator<Item = u32> {
+        self.from(first).map(|it| it.number)
     }
 
-    /// A shard whose checkpoint would help to free an old, sparse segment. Only shards that `may`
-    /// write one are considered.
-    pub(super) fn pinning(
-        &self,
-        spared: usize,
-        covers: &BTreeMap<ShardId, Cover>,
-        may: impl Fn(ShardId) -> bool,
-    ) -> Option<ShardId> {
-        self.old(spared)
-            .filter(|(_, segment)| segment.is_worth_emptying(spared))
-            .flat_map(|(_, segment)| segment.pinned_by(covers))
-            .find(|shard| may(*shard))
+    /// The old segments that checkpoints would help to free: the bytes that each would free, and
+    /// the shards that pin it.
+    pub(super) fn pinned<'a>(
+        &'a self,
+        urgency: Urgency,
+        covers: &'a BTreeMap<ShardId, Cover>,
+    ) -> impl Iterator<Item = (u64, Vec<ShardId>)> {
+        self.old(urgency)
+            .filter(move |it| it.is_worth_emptying(urgency) && it.is_pinned(covers))
+            .map(|it| {
+                let gain = u64::from(it.used).saturating_sub(it.copy_bytes());
+                (gain, it.pinned_by(covers).collect())
+            })
     }
 
     /// An old segment to compact: only a few live bodies keep it, and their copies fit into
     /// `free_space`.
     pub(super) fn victim(
         &self,
-        spared: usize,
+        urgency: Urgency,
         free_space: u64,
         covers: &BTreeMap<ShardId, Cover>,
     ) -> Option<u32> {
-        self.old(spared)
-            .filter(|(_, it)| it.copy_bytes() <= free_space)
-            .filter(|(_, it)| it.is_worth_emptying(spared) && it.is_kept_by_bodies(covers))
-            .min_by_key(|(_, it)| !it.is_sparse())
-            .map(|(number, _)| number)
+        self.old(urgency)
+            .filter(|it| it.copy_bytes() <= free_space)
+            .filter(|it| it.is_worth_emptying(urgency) && it.is_kept_by_bodies(covers))
+            .min_by_key(|it| !it.is_sparse())
+            .map(|it| it.number)
     }
 
     /// The least space that a full disk needs to compact a segment, now or after a checkpoint.
     pub(super) fn smallest_victim_bytes(&self) -> Option<u64> {
-        self.old(0)
-            .filter(|(_, it)| it.live_count > 0 && !it.stuck && it.is_worth_emptying(0))
-            .map(|(_, it)| it.copy_bytes())
+        self.old(Urgency::High)
+            .filter(|it| it.live_count > 0 && !it.stuck && it.is_worth_emptying(Urgency::High))
+            .map(|it| it.copy_bytes())
             .min()
     }
 
     /// The disk space that copies of a segment's live bodies take.
     pub(super) fn copy_bytes(&self, number: u32) -> u64 {
-        let at = number.wrapping_sub(self.first) as usize;
-        self.table.get(at).map_or(0, Segment::copy_bytes)
+        self.get(number).map_or(0, Segment::copy_bytes)
     }
 
     /// A sealed segment whose references have changed since its last measurement.
@@ -471,10 +504,10 @@ impl Segments {
                 !(live - live.min(it.used.into()) / 16..=live).contains(&it.live_bytes)
             })
         };
-        let mut sealed = self.old(0);
+        let mut sealed = self.old(Urgency::High);
         sealed
-            .find(|(_, it)| it.live_count > 0 && is_due(it))
-            .map(|(number, _)| number)
+            .find(|it| it.live_count > 0 && is_due(it))
+            .map(|it| it.number)
     }
 
     pub(super) fn set_measured(&mut self, number: u32, copy_bytes: u64) {
@@ -516,17 +549,13 @@ impl Segments {
     }
 
     fn sealed(&self, number: u32) -> Option<&Segment> {
-        let at = number.wrapping_sub(self.first) as usize;
-        self.table.get(at).filter(|it| it.state == State::Sealed)
+        self.get(number).filter(|it| it.is_sealed)
     }
 
-    /// The sealed segments from the oldest on, except for the `spared` newest.
-    fn old(&self, spared: usize) -> impl Iterator<Item = (u32, &Segment)> {
-        let sealed = self.sealed_count();
-        (self.first..)
-            .zip(&self.table)
-            .filter(|(_, segment)| segment.state == State::Sealed)
-            .take(sealed.saturating_sub(spared))
+    /// The sealed segments from the oldest on, except for the newest ones that are spared.
+    fn old(&self, urgency: Urgency) -> impl Iterator<Item = &Segment> {
+        let sealed = self.table.iter().filter(|it| it.is_sealed);
+        sealed.take(self.sealed_count.saturating_sub(urgency.spared()))
     }
 
     /// Excludes a segment from compaction, because copying did not empty it.
@@ -537,23 +566,18 @@ impl Segments {
     }
 
     pub(super) fn runs(&self, number: u32) -> Vec<Run> {
-        let at = number.wrapping_sub(self.first) as usize;
-        let existing = self.table.get(at).filter(|s| s.state != State::Gone);
-        let segment = existing.or_else(|| self.ghosts.get(&number));
+        let segment = self.get(number).or_else(|| self.ghosts.get(&number));
         segment
             .map(|segment| segment.runs.iter().flat_map(Runs::merged).collect())
             .unwrap_or_default()
     }
 
     pub(super) fn exists(&self, number: u32) -> bool {
-        let at = number.wrapping_sub(self.first) as usize;
-        self.table.get(at).is_some_and(|s| s.state != State::Gone)
+        self.position(number).is_some()
     }
 
     pub(super) fn live_count(&self, number: u32) -> u64 {
-        let at = number.wrapping_sub(self.first) as usize;
-        let existing = self.table.get(at).filter(|s| s.state != State::Gone);
-        let segment = existing.or_else(|| self.ghosts.get(&number));
+        let segment = self.get(number).or_else(|| self.ghosts.get(&number));
         segment.map_or(0, |segment| segment.live_count)
     }
 
@@ -575,26 +599,28 @@ impl Segments {
 
     /// The oldest segment with a record that no checkpoint covers.
     pub(super) fn first_pinned(&self, covers: &BTreeMap<ShardId, Cover>) -> Option<u32> {
-        let mut numbered = (self.first..).zip(&self.table);
-        let pinned = numbered.find(|(_, segment)| segment.is_pinned(covers));
-        pinned.map(|(number, _)| number)
-    }
-
-    pub(super) fn first_number(&self) -> u32 {
-        self.first
+        let pinned = self.table.iter().find(|it| it.is_pinned(covers));
+        pinned.map(|it| it.number)
     }
 
     pub(super) fn sealed_count(&self) -> usize {
-        let sealed = |segment: &&Segment| segment.state == State::Sealed;
-        self.table.iter().filter(sealed).count()
+        self.sealed_count
+    }
+
+    /// The bytes that compaction could free in the sealed segments.
+    pub(super) fn dead_bytes(&self) -> u64 {
+        let sealed = self.old(Urgency::High);
+        sealed
+            .map(|it| u64::from(it.used).saturating_sub(it.copy_bytes()))
+            .sum()
     }
 
     /// The bytes of live bodies. A shared body counts once per queue, but a sealed segment never
     /// counts for more than its size.
     pub(super) fn live_bytes(&self) -> u64 {
-        let live = |segment: &Segment| match segment.state {
-            State::Sealed => segment.live_bytes.min(u64::from(segment.used)),
-            _ => segment.live_bytes,
+        let live = |segment: &Segment| match segment.is_sealed {
+            true => segment.live_bytes.min(u64::from(segment.used)),
+            false => segment.live_bytes,
         };
         self.table.iter().map(live).sum()
     }
@@ -603,19 +629,24 @@ impl Segments {
     /// read from their files. That is so if they are piling up, or if some of the preceding ones
     /// are still queued. Old backlogs say nothing about new messages, and do not count.
     pub(super) fn has_backlog(&self, cache_bytes: u64) -> bool {
-        let mut newest = self.table.iter().rev().map(|it| it.live_bytes);
-        let cached: u64 = newest.by_ref().take(CACHED_SEGMENTS).sum();
-        cached > cache_bytes / 2 || newest.take(RECENT_SEGMENTS).any(|live| live > 0)
+        let mut cached = 0;
+        for segment in self.table.iter().rev() {
+            let age = self.next - segment.number;
+            if age <= CACHED_SEGMENTS {
+                cached += segment.live_bytes;
+            } else if age > CACHED_SEGMENTS + RECENT_SEGMENTS {
+                break;
+            } else if segment.live_bytes > 0 {
+                return true;
+            }
+        }
+        cached > cache_bytes / 2
     }
 
     /// The number of segments and their total size. An open segment counts as `open_bytes`.
     pub(super) fn totals(&self, open_bytes: u32) -> (u32, u64) {
-        let existing = self.table.iter().filter(|s| s.state != State::Gone);
-        existing.fold((0, 0), |(count, bytes), segment| {
-            let open = segment.state == State::Open;
-            let used = if open { open_bytes } else { segment.used };
-            (count + 1, bytes + u64::from(used))
-        })
+        let bytes = |it: &Segment| u64::from(if it.is_sealed { it.used } else { open_bytes });
+        (self.table.len() as u32, self.table.iter().map(bytes).sum())
     }
 }
 
@@ -663,19 +694,29 @@ mod tests {
         }
         let covers = BTreeMap::new();
         assert!(segments.take_changed(Instant(0)) && !segments.take_changed(Instant(0)));
-        assert_eq!(segments.victim(0, 1000, &covers), Some(1), "space is short");
         assert_eq!(
-            segments.victim(0, 200, &covers),
+            segments.victim(Urgency::High, 1000, &covers),
+            Some(1),
+            "space is short"
+        );
+        assert_eq!(
+            segments.victim(Urgency::High, 200, &covers),
             None,
             "the copies do not fit"
         );
         segments.begin(2);
         segments.seal(2, 0);
         assert!(segments.take_changed(Instant(0)));
-        assert_eq!(segments.victim(1, 1000, &covers), None);
+        assert_eq!(
+            segments.victim(Urgency::Low { spared: 1 }, 1000, &covers),
+            None
+        );
         let settled = segments.deadline().expect("it is sparse");
         assert!(segments.take_changed(settled));
-        assert_eq!(segments.victim(1, 1000, &covers), Some(1));
+        assert_eq!(
+            segments.victim(Urgency::Low { spared: 1 }, 1000, &covers),
+            Some(1)
+        );
         assert_eq!(segments.deadline(), None);
     }
 
@@ -687,7 +728,26 @@ mod tests {
             segments.seal(number, 100);
         }
         let covers = BTreeMap::new();
-        assert_eq!(segments.take_dead(&covers, 2), [(1, 100)]);
-        assert_eq!(segments.take_dead(&covers, u32::MAX), [(2, 100), (3, 100)]);
+        assert_eq!(segments.take_dead(&covers, |it| it >= 2), [(1, 100)]);
+        assert_eq!(segments.take_dead(&covers, |_| false), [(2, 100), (3, 100)]);
+    }
+
+    #[test]
+    fn table_has_no_entries_for_the_numbers_between_its_segments() {
+        let mut segments = Segments::new(1);
+        for number in [1, 2, 900_000_000] {
+            segments.found(number, 100);
+        }
+        let place = BodyLocation {
+            segment: SegmentId(1),
+            offset: 0,
+        };
+        segments.retain(ShardId(1), 7, 1, place, 10);
+        segments.begin_through(900_000_002);
+        assert_eq!(segments.take_dead(&BTreeMap::new(), |_| false).len(), 2);
+        let numbers = Vec::from_iter(segments.numbers_from(0));
+        assert_eq!(numbers, [1, 900_000_001, 900_000_002]);
+        assert_eq!((segments.live_count(1), segments.sealed_count()), (1, 1));
+        assert!(!segments.exists(2));
     }
 }

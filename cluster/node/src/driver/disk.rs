@@ -1,7 +1,8 @@
-//! Executes a lane's disk operations on real files, with one thread per operation queue.
+//! Executes a lane's disk operations on real files, with a thread for the log, one for other
+//! writes, and a pool for reads.
 //!
-//! Log writes have their own thread, so slow operations do not delay their sync. A failed write or
-//! sync is reported and never retried, because the page cache no longer reflects the disk after a
+//! Only the log's writes bypass the [`scheduler`], so other work does not delay their sync. A failed
+//! write or sync is reported and never retried, because the page cache no longer reflects the disk after a
 //! failed sync. Opens and reads that fail for lack of file descriptors or memory are retried. The
 //! files that the log writes are opened in advance.
 
@@ -9,10 +10,12 @@ mod log_writer;
 #[cfg(test)]
 mod power_cut_tests;
 mod preallocation;
+mod scheduler;
+mod window;
 
 use std::collections::VecDeque;
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, BufWriter, ErrorKind, Seek as _, SeekFrom, Write as _};
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,7 +23,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{JoinHandle, Thread};
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use crossbeam::channel::{Receiver, Sender, TryRecvError, unbounded};
 use warren_cluster_core::lane::WriteTimes;
 use warren_cluster_core::latencies::Latencies;
@@ -30,6 +33,7 @@ use warren_cluster_core::log::disk::{
 
 use self::log_writer::{LogWriter, Route};
 use self::preallocation::Preallocator;
+use self::scheduler::Scheduler;
 use crate::local::log;
 use crate::util::clock::Clock;
 use crate::util::fatal::vital_call;
@@ -42,8 +46,6 @@ const OPEN_FILES_MAX: usize = 64;
 const OPEN_SEGMENTS_KEPT: u32 = 8;
 /// The delay before a call is retried after a temporary error.
 const RETRY_PERIOD: Duration = Duration::from_millis(20);
-/// Small records are combined into writes of this size, in files other than the main log.
-const COMBINED_BYTES: usize = 64 << 10;
 
 /// The callback through which a disk thread reports a completion.
 pub(crate) type Complete = Arc<dyn Fn(Completion) + Send + Sync>;
@@ -58,6 +60,7 @@ pub(crate) struct Files {
     /// Only the disk threads lock it, and never during a sync.
     log_writer: Mutex<LogWriter>,
     preallocator: Preallocator,
+    scheduler: Scheduler,
 }
 
 /// Open files, the oldest first. All threads share them, so a removed file is closed for all.
@@ -164,7 +167,9 @@ impl Gauges {
 
 /// The disk threads. Dropping this ends them after they have completed their operations.
 pub(crate) struct Disk {
-    queues: Option<[Sender<Op>; 3]>,
+    /// The queues of the first two threads, for the log and for other writes.
+    queues: Option<[Sender<Op>; 2]>,
+    files: Arc<Files>,
     threads: Vec<JoinHandle<()>>,
     pub(crate) gauges: Arc<Gauges>,
 }
@@ -180,6 +185,7 @@ impl Files {
             open: Mutex::default(),
             log_writer: Mutex::new(LogWriter::new(dir.to_owned())?),
             preallocator: Preallocator::default(),
+            scheduler: Scheduler::default(),
         })
     }
 
@@ -233,7 +239,8 @@ impl Files {
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(true);
         let file = retry_temporary(name, || options.open(self.path(name)))?;
-        self.preallocator.extend(&file, &self.path(name), zeroed)?;
+        self.preallocator
+            .extend(&file, &self.path(name), zeroed, &self.scheduler)?;
         if matches!(name, FileName::CheckpointPart { .. }) {
             // A checkpoint needs no sync yet, because it is useless until it is complete and
             // renamed.
@@ -263,6 +270,58 @@ impl Files {
         }
         bytes.truncate(len);
         Ok(bytes.into())
+    }
+
+    /// Fills the buffer, or shortens it if the file ends earlier.
+    fn read_part(&self, name: FileName, offset: u64, mut buffer: BytesMut) -> io::Result<BytesMut> {
+        let (file, mut filled) = (self.file(name)?, 0);
+        while filled < buffer.len() {
+            let read = || file.read_at(&mut buffer[filled..], offset + filled as u64);
+            match retry_temporary(name, read)? {
+                0 => buffer.truncate(filled),
+                count => filled += count,
+            }
+        }
+        Ok(buffer)
+    }
+
+    /// The kernel's read-ahead would bypass the scheduler, and the log knows better what it needs.
+    /// Recovery reads sequentially, and so does without this.
+    fn disable_read_ahead(&self, name: FileName) {
+        if let Ok(file) = self.file(name) {
+            warren_platform::disable_read_ahead(&file);
+        }
+    }
+
+    /// Writes to a file other than the main log. Each request reaches the disk before the next one
+    /// begins, because a later sync would otherwise issue them all together.
+    fn write_paced(&self, file: &File, mut offset: u64, contents: &Contents) -> io::Result<()> {
+        let mut limit = self.scheduler.write_bytes();
+        let mut buffer = Vec::with_capacity(limit.min(contents.size() as usize));
+        let mut flush = |buffer: &mut Vec<u8>| {
+            let len = buffer.len() as u64;
+            file.write_all_at(buffer, offset)?;
+            // A short request would suggest a faster disk, and the sync that follows covers it.
+            if buffer.len() >= window::REQUEST_BYTES {
+                self.scheduler
+                    .write(|| warren_platform::write_back(file, offset, len))?;
+            }
+            offset += len;
+            buffer.clear();
+            io::Result::Ok(self.scheduler.write_bytes())
+        };
+        contents.encode(|mut part| {
+            while !part.is_empty() {
+                let (now, later) = part.split_at(part.len().min(limit - buffer.len()));
+                buffer.extend_from_slice(now);
+                part = later;
+                if buffer.len() == limit {
+                    limit = flush(&mut buffer)?;
+                }
+            }
+            io::Result::Ok(())
+        })?;
+        flush(&mut buffer).map(drop)
     }
 
     fn rename(&self, from: FileName, to: FileName) -> io::Result<()> {
@@ -338,7 +397,7 @@ impl Files {
         gauges.written_bytes.fetch_add(bytes, Ordering::Relaxed);
         let mut written = match is_main_log(name) {
             true => lock(&self.log_writer).write((name, &file), offset, contents, route),
-            false => write_all_at(&file, contents, offset),
+            false => self.write_paced(&file, offset, contents),
         };
         if written.is_ok() && route != Route::Cached {
             written = file.sync_data();
@@ -359,7 +418,7 @@ impl Disk {
         let gauges = Arc::new(Gauges::default());
         let mut queues = Vec::new();
         let mut threads = Vec::new();
-        for name in ["warren-log", "warren-bulk", "warren-read"] {
+        for name in ["warren-log", "warren-bulk"] {
             let (sender, receiver) = unbounded();
             let files = Arc::clone(files);
             let gauges = Arc::clone(&gauges);
@@ -373,7 +432,15 @@ impl Disk {
             threads.push(builder.spawn(serve)?);
             queues.push(sender);
         }
+        for _ in 0..*window::SIZES.end() {
+            let (files, complete) = (Arc::clone(files), Arc::clone(complete));
+            let serve =
+                move || vital_call("warren-read", || files.scheduler.serve(&files, &complete));
+            let builder = std::thread::Builder::new().name("warren-read".to_owned());
+            threads.push(builder.spawn(serve)?);
+        }
         Ok(Self {
+            files: Arc::clone(files),
             queues: queues.try_into().ok(),
             threads,
             gauges,
@@ -390,11 +457,18 @@ impl Disk {
             return given;
         };
         for op in ops.drain(..) {
-            let queue = match op.queue() {
-                Queue::Log => 0,
-                Queue::Bulk => 1,
-                Queue::Read => 2,
-            };
+            if let Op::Read {
+                file,
+                offset,
+                len,
+                token,
+            } = op
+            {
+                let range = (file, offset, len as usize);
+                self.files.scheduler.read(token, range, &mut given[2]);
+                continue;
+            }
+            let queue = usize::from(op.queue() != Queue::Log);
             // Sending fails only if the thread has panicked, which ends the process.
             let _ = queues[queue].send(op);
             given[queue].get_or_insert_with(|| self.threads[queue].thread().clone());
@@ -406,9 +480,10 @@ impl Disk {
 impl Drop for Disk {
     fn drop(&mut self) {
         self.queues = None;
+        self.files.scheduler.stop();
+        self.threads.iter().for_each(|it| it.thread().unpark());
         let own = std::thread::current().id();
         for thread in self.threads.drain(..) {
-            thread.thread().unpark();
             if thread.thread().id() != own {
                 let _ = thread.join();
             }
@@ -502,18 +577,6 @@ fn is_main_log(name: FileName) -> bool {
     matches!(name, FileName::Segment(id) if !id.is_compacted())
 }
 
-/// Writes to a file other than the main log. Only one thread does so, and reads do not use the
-/// file's position.
-fn write_all_at(mut file: &File, contents: &Contents, offset: u64) -> io::Result<()> {
-    file.seek(SeekFrom::Start(offset))?;
-    let mut writer = BufWriter::with_capacity(COMBINED_BYTES, file);
-    let written = contents.encode(|part| writer.write_all(part));
-    let written = written.and_then(|()| writer.flush());
-    // Dropping the writer would retry a failed write.
-    drop(writer.into_parts());
-    written
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -591,6 +654,39 @@ mod tests {
         assert_eq!(list, [(SEGMENT, (2 << 20) + 5)]);
         let tail = (&*bench.files).read(SEGMENT, (2 << 20) + 1, 100);
         assert_eq!(tail.expect("reads").len(), 4);
+    }
+
+    #[test]
+    fn large_write_reads_back_in_parallel_parts_up_to_the_end_of_the_file() {
+        let (bench, file) = (bench("parts"), FileName::Segment(SegmentId::compacted(1)));
+        let expected = Bytes::from_iter((0..900_001_u32).flat_map(u32::to_le_bytes));
+        bench.files.create(file, 0).expect("creates");
+        let write = Op::Write {
+            file,
+            offset: 0,
+            contents: Contents::Encoded(expected.clone()),
+            sync: true,
+            uncached: false,
+            token: Token(0),
+        };
+        assert!(bench.run(write).is_ok());
+        let range = |token: u64| (token as usize * 97_003, 1 + token as usize * 40_009);
+        let reads = (0..37).map(|token| Op::Read {
+            file,
+            offset: range(token).0 as u64,
+            len: range(token).1 as u32,
+            token: Token(token),
+        });
+        let threads = bench.disk.queue(&mut reads.collect());
+        threads.iter().flatten().for_each(Thread::unpark);
+        for Completion { token, result } in bench.done.iter().take(37) {
+            let (start, len) = range(token.0);
+            let wanted = &expected[start..expected.len().min(start + len)];
+            assert!(
+                matches!(result, Ok(Data::Bytes(it)) if it == wanted),
+                "{token:?}"
+            );
+        }
     }
 
     #[test]

@@ -115,6 +115,8 @@ pub struct CatchUp {
     pub total_bytes: u64,
     #[prost(bool, tag = "3")]
     pub waits_for_space: bool,
+    #[prost(uint64, optional, tag = "4")]
+    pub seconds_left: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Replica {

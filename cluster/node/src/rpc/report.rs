@@ -60,6 +60,7 @@ fn encode_health(health: &ShardHealth) -> proto::Health {
             done_bytes: it.done_bytes,
             total_bytes: it.total_bytes,
             waits_for_space: it.waits_for_space,
+            seconds_left: it.seconds_left,
         }),
     }
 }
@@ -146,6 +147,7 @@ fn decode_health(replica: &proto::Replica) -> ShardHealth {
             done_bytes: it.done_bytes,
             total_bytes: it.total_bytes,
             waits_for_space: it.waits_for_space,
+            seconds_left: it.seconds_left,
         }),
     }
 }

@@ -190,8 +190,17 @@ impl Groups {
         shard: ShardId,
     ) -> Option<ShardState> {
         let (members, led) = (&cluster.members[&shard], cluster.known.shards.get(&shard));
-        let is_up = |id: ReplicaId| !cluster.is_down(id.node());
+        // A busy node can work although its report is late.
+        let is_up = |id: ReplicaId| !cluster.is_down(id.node()) || cluster.is_reached(id.node());
+        let has_silent_leader = || {
+            let views = replicas(cluster.facts.replicas).filter(|it| it.shard == shard);
+            let leader = views.filter_map(|it| it.leader).max();
+            leader.is_some_and(|(_, node)| cluster.is_down(node) && cluster.is_reached(node))
+        };
         let (kind, lacks_nodes) = match led {
+            None if members.is_quorum(is_up) && has_silent_leader() => {
+                return Some(ShardState::Degraded);
+            }
             None => (Kind::NoLeader, !members.is_quorum(is_up)),
             Some(status) => {
                 let keeps_up = |id| is_up(id) && !status.health.lagging.contains(&id);
@@ -380,12 +389,14 @@ fn add_changes(assessor: &mut Assessor<'_>, cluster: &Cluster<'_>, groups: &Grou
 fn progress(facts: Facts<'_>, node: Option<NodeId>) -> String {
     let mib = |bytes: u64| bytes.div_ceil(1 << 20);
     let (mut copies, mut done, mut total, mut needed) = (0, 0_u64, 0_u64, 0_u64);
+    let mut seconds = None;
     for status in replicas(facts.replicas) {
         let is_wanted = node.is_none() || status.replica.map(ReplicaId::node) == node;
         match status.health.catch_up.filter(|_| is_wanted) {
             Some(it) if it.waits_for_space => needed = needed.saturating_add(it.total_bytes),
             Some(it) => {
                 copies += 1;
+                seconds = seconds.max(it.seconds_left);
                 done = done.saturating_add(it.done_bytes);
                 total = total.saturating_add(it.total_bytes);
             }
@@ -396,6 +407,10 @@ fn progress(facts: Facts<'_>, node: Option<NodeId>) -> String {
     if copies > 0 {
         let (copies, done, total) = (counted(copies, "replica"), mib(done), mib(total));
         text += &format!(" {done} of {total} MiB are copied to {copies}.");
+        if let Some(seconds) = seconds {
+            let (left, minutes) = (total.saturating_sub(done), seconds.div_ceil(60));
+            text += &format!(" The remaining {left} MiB take about {minutes} min.");
+        }
     }
     if needed > 0 {
         text += &format!(" {} MiB of messages wait for disk space.", mib(needed));

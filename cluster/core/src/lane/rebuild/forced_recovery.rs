@@ -13,10 +13,12 @@ impl<M: Machine, T: Copy> Rebuild<'_, M, T> {
     /// Takes the next step of a recovery. The shard's status shows the result.
     pub(crate) fn recover_shard(&mut self, recovery: Recovery, now: Now) -> Result<(), Error> {
         let (shard, mut writes) = (recovery.shard, recovery.writes);
-        if self.installs.is_active(shard) || self.removals.replica(shard).is_some() {
+        if self.installs.is_working(shard) || self.removals.replica(shard).is_some() {
             return Ok(());
         }
         let now = self.clock.for_recovery(now);
+        self.abandon_install(shard);
+        self.shards.store.log.end_copy(shard);
         self.installs.forget_deferred(shard);
         self.shards
             .prepare_recovery(shard, recovery.may_start_empty, now)

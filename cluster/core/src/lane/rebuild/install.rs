@@ -4,6 +4,7 @@
 //! Invariants:
 //! - The leader is notified only after a checkpoint of this node's own is on disk.
 //! - Bodies are fetched only if all of them fit on the disk.
+//! - Fetched bodies are kept through a change of leader or a restart, until they are not needed.
 //! - A shard has at most one install, with one request in flight. Concurrent installs
 //!   ([`schedule`]) get equal shares of the transfer rate.
 
@@ -26,11 +27,11 @@ use crate::inbox::Outputs;
 use crate::lane::admission::space::Space;
 use crate::lane::shards::Shards;
 use crate::lane::{CatchUp, DEFINITIONS, queue_at, rows_at};
-use crate::log::Relocation;
+use crate::log::{Relocation, SavedBody};
 use crate::machine::Machine;
 use crate::peer_message::{PeerMessage, Transfer, TransferKind};
 use crate::rows::Rows;
-use crate::timing::INSTALL_DEFERRED_MILLIS;
+use crate::timing::{FAILURE_WINDOW_MILLIS, INSTALL_DEFERRED_MILLIS};
 
 /// This node's replicas that catch up from a checkpoint, or wait to do so.
 pub(crate) struct Installs<M> {
@@ -40,6 +41,8 @@ pub(crate) struct Installs<M> {
     history: History,
     /// The progress of passing a complete checkpoint of shard 0 to the driver.
     staging: Option<Staging>,
+    /// Since when a partial copy has waited for its replica, which is created anew after a restart.
+    orphaned_at: Option<Instant>,
 }
 
 /// An install in progress, for either kind of machine.
@@ -74,6 +77,7 @@ impl<M> Default for Installs<M> {
             deferred: BTreeMap::new(),
             history: History::default(),
             staging: None,
+            orphaned_at: None,
         }
     }
 }
@@ -91,6 +95,18 @@ impl<M> Installs<M> {
     /// Whether the shard's replica installs a checkpoint, or waits for its turn or for disk space.
     pub(crate) fn is_behind(&self, shard: ShardId) -> bool {
         self.is_active(shard) || self.offers.has(shard) || self.deferred.contains_key(&shard)
+    }
+
+    /// The installs that do not wait for a sender that has fallen silent.
+    fn working(&self) -> impl Iterator<Item = &Installing<M>> + Clone {
+        let all = self.active.values();
+        all.filter(|it| !on_install!(it, it => it.is_stalled))
+    }
+
+    /// Whether the shard has an install that can finish without a new sender.
+    pub(crate) fn is_working(&self, shard: ShardId) -> bool {
+        let installing = self.active.get(&shard);
+        installing.is_some_and(|it| !on_install!(it, it => it.is_stalled))
     }
 
     /// Stops waiting for disk space for the shard.
@@ -121,7 +137,7 @@ impl<M: Machine, T: Copy> Rebuild<'_, M, T> {
             });
             return;
         }
-        let count = self.installs.active.len() as u64;
+        let count = self.installs.working().count().max(1) as u64;
         let Some(installing) = self.installs.active.get_mut(&shard) else {
             return;
         };
@@ -235,6 +251,9 @@ impl<M: Machine, T: Copy> Rebuild<'_, M, T> {
     /// Starts the next install if one may start, and continues all that are in progress.
     pub(crate) fn continue_installs(&mut self, now: Now, outputs: &mut Outputs<M::Effect, T>) {
         self.discard_abandoned_staging(outputs);
+        if self.shards.store.log.partial_copies().next().is_some() {
+            self.review_partial_copies(now.mono);
+        }
         if self.installs.active.is_empty() && self.installs.offers.is_empty() {
             return;
         }
@@ -244,6 +263,29 @@ impl<M: Machine, T: Copy> Rebuild<'_, M, T> {
         for shard in Vec::from_iter(self.installs.active.keys().copied()) {
             self.continue_install(shard, now, outputs);
             self.save_installed(shard);
+        }
+    }
+
+    /// Deletes the partial copies that no install will continue, or whose space is needed.
+    fn review_partial_copies(&mut self, now: Instant) {
+        let since = *self.installs.orphaned_at.get_or_insert(now);
+        let is_full = self.shards.store.log.space_for_publishes().is_none();
+        let idle = self.shards.store.log.partial_copies();
+        let idle = idle.filter(|it| !self.installs.is_active(it.shard));
+        let useless = idle.filter(|copy| match self.shards.queue_replica(copy.shard) {
+            _ if is_full => true,
+            Some(it) if it.is_here() => it.id() != copy.replica || it.applied().0 >= copy.index,
+            _ => since.plus_millis(FAILURE_WINDOW_MILLIS) <= now,
+        });
+        for copy in Vec::from_iter(useless) {
+            self.shards.store.log.end_copy(copy.shard);
+        }
+    }
+
+    /// Gives an install the bodies that an earlier one has fetched.
+    pub(crate) fn reuse_bodies(&mut self, shard: ShardId, bodies: &[SavedBody]) {
+        if let Some(Installing::Queues(it)) = self.installs.active.get_mut(&shard) {
+            it.reuse(bodies, &mut self.shards.store.log);
         }
     }
 
@@ -264,6 +306,7 @@ impl<M: Machine, T: Copy> Rebuild<'_, M, T> {
                 .installs
                 .install_load(self.shards)
                 .overtaking_bytes_max(),
+            large_bytes: self.shards.options.limits.large_install_bytes,
         };
         let log = &mut self.shards.store.log;
         let Some(installing) = self.installs.active.get_mut(&shard) else {
@@ -299,6 +342,7 @@ impl<M: Machine, T: Copy> Rebuild<'_, M, T> {
 
     fn defer_install(&mut self, offer: &Offered, bytes: u64, now: Instant) {
         self.abandon_install(offer.shard);
+        self.shards.store.log.end_copy(offer.shard);
         let deferred = Deferred {
             replica: offer.replica,
             index: offer.index,
@@ -376,6 +420,7 @@ impl<M: Machine, T: Copy> Rebuild<'_, M, T> {
             (it.source.from, it.source.replica)
         });
         self.installs.active.remove(&shard);
+        self.shards.store.log.end_copy(shard);
         let position = with_replica!(self.shards, shard, it => {
             it.installed_is_saved();
             it.position()
@@ -396,8 +441,9 @@ impl<M: Machine, T: Copy> Rebuild<'_, M, T> {
 
 impl<M: Machine> Installs<M> {
     fn install_load<T: Copy>(&self, shards: &Shards<M, T>) -> Load {
-        let installs = self.active.values();
-        let missing = installs.map(|it| on_install!(it, it => it.missing_bytes()));
+        let missing = self
+            .working()
+            .map(|it| on_install!(it, it => it.missing_bytes()));
         Load::new(missing, shards.options.limits.large_install_bytes)
     }
 
@@ -416,6 +462,7 @@ impl<M: Machine> Installs<M> {
             done_bytes: 0,
             total_bytes: deferred.bytes,
             waits_for_space: true,
+            seconds_left: None,
         })
     }
 

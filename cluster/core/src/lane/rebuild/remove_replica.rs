@@ -116,6 +116,7 @@ impl<M: Machine, T: Copy> Rebuild<'_, M, T> {
             return;
         }
         self.abandon_install(shard);
+        self.shards.store.log.end_copy(shard);
         let busy = self.transfers.is_active(shard) || self.shards.store.awaits(shard);
         let rows = (shard == ShardId::DEFINITIONS)
             .then(|| self.shards.rows[DEFINITIONS].machine().clone());

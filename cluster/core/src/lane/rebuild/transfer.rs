@@ -2,7 +2,8 @@
 //! bodies, as the receiver requests them.
 //!
 //! Invariants:
-//! - During a transfer the checkpoint is retained, and so are all later entries, up to a limit.
+//! - The checkpoint is held only while it is being downloaded, because a held checkpoint keeps
+//!   all segments with later entries. Those entries stay in memory instead, up to a limit.
 //! - Each shard has at most one transfer. A transfer without requests or [`progress`] times out.
 //! - When a transfer ends, the shard's other replicas come before its receiver.
 
@@ -17,6 +18,7 @@ use super::Rebuild;
 use crate::consensus::SnapshotOf;
 use crate::ids::{Index, Instant, NodeId, ReplicaId, SegmentId, ShardId};
 use crate::lane::{queue_at, rows_at};
+use crate::log::{DurableCheckpoint, Log};
 use crate::machine::{Bodies, LiveRef, Machine};
 use crate::peer_message::{BodyOf, PeerMessage, Transfer, TransferKind, compression};
 use crate::timing::{QUICK_RETRY_MILLIS, SLOW_RETRY_MILLIS, TRANSFER_SILENCE_MILLIS};
@@ -75,6 +77,17 @@ struct Sending {
     /// The receiver has saved the state. Later entries are kept until Raft sends them.
     installed: bool,
     request: Option<Request>,
+    download: Download,
+}
+
+/// How far the receiver is with the checkpoint's file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Download {
+    NotBegun,
+    /// The log holds the file.
+    Running,
+    /// This checkpoint stays the offer, even after the log has replaced it.
+    Finished(DurableCheckpoint),
 }
 
 /// The requested bodies, and the results so far.
@@ -84,6 +97,23 @@ struct Request {
 }
 
 impl Sending {
+    fn set_download(&mut self, download: Download, shard: ShardId, log: &mut Log) {
+        match (std::mem::replace(&mut self.download, download), download) {
+            (Download::Running, Download::Running) => {}
+            (Download::Running, _) => log.release_checkpoint(shard),
+            (_, Download::Running) => log.hold_checkpoint(shard),
+            _ => {}
+        }
+    }
+
+    /// The checkpoint that offers name.
+    fn checkpoint(&self, shard: ShardId, log: &Log) -> Option<DurableCheckpoint> {
+        match self.download {
+            Download::Finished(checkpoint) => Some(checkpoint),
+            _ => log.durable_checkpoint(shard),
+        }
+    }
+
     /// Restarts the timeouts, because the transfer enters or is in a phase without requests.
     fn restart_timeouts(&mut self, now: Instant) {
         (self.requested_at, self.progress) = (now, Progress::new(now));
@@ -129,7 +159,6 @@ impl<M: Machine, T: Copy> Rebuild<'_, M, T> {
         if let Some(consensus) = self.shards.consensus(shard) {
             consensus.pin(Index(consensus.first_retained_index().0 - 1));
         }
-        self.shards.store.log.hold_checkpoint(shard);
         self.transfers.active.insert(
             shard,
             Sending {
@@ -141,6 +170,7 @@ impl<M: Machine, T: Copy> Rebuild<'_, M, T> {
                 offered_at: None,
                 installed: false,
                 request: None,
+                download: Download::NotBegun,
             },
         );
     }
@@ -211,7 +241,9 @@ impl<M: Machine, T: Copy> Rebuild<'_, M, T> {
             // The receiver rejects a checkpoint that does not list it as a member.
             (sending.index, sending.installed) = (None, false);
             sending.request = None;
+            sending.set_download(Download::NotBegun, shard, &mut self.shards.store.log);
         }
+        let durable = sending.checkpoint(shard, &self.shards.store.log);
         if sending.index.is_none() {
             sending.restart_timeouts(now);
             // The checkpoint must reach the kept entries, and list the receiver as a member.
@@ -233,7 +265,7 @@ impl<M: Machine, T: Copy> Rebuild<'_, M, T> {
             && !sending.installed
             && sending.index != Some(durable.index)
         {
-            // A checkpoint that was in progress when the transfer began has replaced the offer.
+            // A checkpoint that began before the download has replaced the offer.
             sending.index = Some(durable.index);
             sending.request = None;
             sending.offered_at = None;
@@ -277,8 +309,9 @@ impl<M: Machine, T: Copy> Rebuild<'_, M, T> {
     }
 
     fn end_transfer(&mut self, shard: ShardId) {
-        self.transfers.active.remove(&shard);
-        self.shards.store.log.release_checkpoint(shard);
+        if let Some(mut sending) = self.transfers.active.remove(&shard) {
+            sending.set_download(Download::NotBegun, shard, &mut self.shards.store.log);
+        }
         if let Some(consensus) = self.shards.consensus(shard) {
             consensus.unpin();
         }
@@ -291,7 +324,8 @@ impl<M: Machine, T: Copy> Rebuild<'_, M, T> {
         index: Index,
         kind: TransferKind,
     ) {
-        let durable = self.shards.store.log.durable_checkpoint(shard);
+        let sending = self.transfers.active.get(&shard);
+        let durable = sending.and_then(|it| it.checkpoint(shard, &self.shards.store.log));
         let transfer = Transfer {
             replica,
             index,
@@ -340,7 +374,18 @@ impl<M: Machine, T: Copy> Rebuild<'_, M, T> {
         sending.requested_at = now;
         sending.progress.handle_request(&kind, now);
         sending.offered_at = Some(now);
-        let durable = self.shards.store.log.durable_checkpoint(shard);
+        let log = &mut self.shards.store.log;
+        let download = match kind {
+            TransferKind::Pull { .. } => Some(Download::Running),
+            _ => {
+                let offered = sending.checkpoint(shard, log);
+                offered
+                    .filter(|it| it.index == index)
+                    .map(Download::Finished)
+            }
+        };
+        sending.set_download(download.unwrap_or(Download::NotBegun), shard, log);
+        let durable = log.durable_checkpoint(shard);
         let same = durable.is_some_and(|durable| durable.number == number);
         match kind {
             // The request is for an older checkpoint file, so the current one is offered.
@@ -486,6 +531,7 @@ impl Request {
                 Some(LiveRef { place, len, .. }) => {
                     let Some(bytes) = bodies.get(*place, *len) else {
                         if bodies.want(wanted.key, wanted.id, *place, *len) {
+                            self.read_ahead(machine, bodies);
                             if is_current {
                                 self.request_missing_bodies(machine, bodies);
                             }
@@ -501,6 +547,22 @@ impl Request {
             self.found.push(found);
         }
         true
+    }
+
+    /// Lets the log read the following bodies of the request in parallel.
+    fn read_ahead<M: Machine>(&self, machine: &M, bodies: &mut dyn Bodies) {
+        let Some((first, later)) = self.wanted[self.found.len()..].split_first() else {
+            return;
+        };
+        let mut live = Vec::new();
+        let mut next = later.iter().filter_map(|it| {
+            machine.live(it.key, it.id..=it.id, &mut live);
+            let body = live
+                .pop()
+                .filter(|it| it.place.segment != SegmentId::NOWHERE)?;
+            Some((body.place, body.len))
+        });
+        bodies.want_next(first.key, &mut next);
     }
 
     /// Requests all bodies that this node lacks from its peers together, because there may be many

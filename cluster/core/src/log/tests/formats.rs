@@ -166,7 +166,7 @@ fn a_compacted_body_of_version_1_is_found() {
             len: 21,
         });
     };
-    let moved = recovery.relocations(&mut disk, live);
+    let moved = recovery.relocations(&mut disk, &[], live);
     let expected = BodyLocation {
         segment: copies,
         offset: SEGMENT_HEAD_BYTES + 2 * HEAD_BYTES,
@@ -180,7 +180,7 @@ fn a_compacted_body_of_version_1_is_found() {
             len: 22,
         });
     };
-    let moved = recovery.relocations(&mut disk, wrong_length);
+    let moved = recovery.relocations(&mut disk, &[], wrong_length);
     assert_eq!(moved[0].to.segment, SegmentId::NOWHERE);
 }
 

@@ -297,7 +297,9 @@ impl Model {
                     shard.relocate(moved.key, moved.id, moved.from, moved.to, &mut bodies);
                 }
                 Event::CheckpointDurable { .. } => self.checkpoints += 1,
-                Event::CheckpointFailed { .. } | Event::CheckpointRead { .. } => {}
+                Event::CheckpointFailed { .. }
+                | Event::CheckpointRead { .. }
+                | Event::Verified { .. } => {}
             }
         }
     }
@@ -399,7 +401,7 @@ impl Model {
         let live = |shard: ShardId, key, ids, out: &mut Vec<LiveRef>| {
             fresh[shard.0 as usize - 1].live(key, ids, out);
         };
-        for moved in recovery.relocations(&mut self.disk, live) {
+        for moved in recovery.relocations(&mut self.disk, &[], live) {
             assert_ne!(moved.to.segment, SegmentId::NOWHERE, "{moved:?}");
             let shard = &mut fresh[moved.shard.0 as usize - 1];
             let mut bodies = recovery.log().bodies(moved.shard);

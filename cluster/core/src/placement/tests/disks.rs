@@ -116,6 +116,7 @@ fn a_lagging_replica_does_not_count_towards_a_majority() {
         health.lagging = vec![founding(ShardId(1), NodeId(3))];
         health.catch_up = Some(CatchUp {
             done_bytes: MIB,
+            seconds_left: None,
             total_bytes: 5 * MIB,
             waits_for_space: false,
         });

@@ -12,6 +12,8 @@ use std::time::{Duration, Instant};
 
 use warren_platform::{BLOCK_BYTES, BlockBuffer};
 
+use super::scheduler::Scheduler;
+
 const CHUNK_BYTES: u64 = 512 << 10;
 const PAUSE_MAX: Duration = Duration::from_micros(500);
 /// The write size from which files are no longer filled with zeros. Writing this many zeros takes
@@ -38,7 +40,13 @@ impl Preallocator {
     }
 
     /// Extends an empty file to `bytes`, which read as zeros and have their space on the disk.
-    pub(crate) fn extend(&self, file: &File, path: &Path, bytes: u64) -> io::Result<()> {
+    pub(crate) fn extend(
+        &self,
+        file: &File,
+        path: &Path,
+        bytes: u64,
+        scheduler: &Scheduler,
+    ) -> io::Result<()> {
         if bytes == 0 {
             return Ok(());
         }
@@ -54,11 +62,12 @@ impl Preallocator {
                 }
             }
             let chunk = &zeros[..CHUNK_BYTES.min(bytes - offset) as usize];
+            let chunk = &chunk[..chunk.len().min(scheduler.write_bytes())];
             // The zeros are never read, so they bypass the page cache if possible.
             let direct = direct
                 .as_ref()
                 .filter(|_| chunk.len().is_multiple_of(BLOCK_BYTES));
-            write_and_pause(direct.unwrap_or(file), chunk, offset)?;
+            write_and_pause(direct.unwrap_or(file), chunk, offset, scheduler)?;
             offset += chunk.len() as u64;
         }
         Ok(())
@@ -67,10 +76,17 @@ impl Preallocator {
 
 /// Leaves the disk to others for about as long as the write took, because a whole segment at once
 /// would delay the log's syncs.
-fn write_and_pause(file: &File, chunk: &[u8], offset: u64) -> io::Result<()> {
+fn write_and_pause(
+    file: &File,
+    chunk: &[u8],
+    offset: u64,
+    scheduler: &Scheduler,
+) -> io::Result<()> {
     let began = Instant::now();
-    file.write_all_at(chunk, offset)?;
-    warren_platform::write_back(file, offset, chunk.len() as u64)?;
+    scheduler.write(|| {
+        file.write_all_at(chunk, offset)?;
+        warren_platform::write_back(file, offset, chunk.len() as u64)
+    })?;
     std::thread::sleep(began.elapsed().min(PAUSE_MAX));
     Ok(())
 }
@@ -93,7 +109,9 @@ mod tests {
             assert_eq!(preallocator.has_large_writes(), is_large);
             let path = dir.path().join("segment");
             let file = File::create(&path).expect("creates");
-            preallocator.extend(&file, &path, bytes).expect("extends");
+            preallocator
+                .extend(&file, &path, bytes, &Scheduler::default())
+                .expect("extends");
             assert!(fs::read(&path).expect("reads") == vec![0; bytes as usize]);
             assert!(file.metadata().expect("exists").blocks() * 512 >= bytes);
         }

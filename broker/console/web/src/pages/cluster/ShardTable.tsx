@@ -4,7 +4,7 @@ import { Card } from "~/components/Card";
 import { ObjectLink } from "~/components/ObjectLink";
 import { type Column, countColumn, stateColumn } from "~/components/tables/columns";
 import { LocalTable } from "~/components/tables/LocalTable";
-import { formatBytes, printable } from "~/lib/format";
+import { formatBytes, formatDuration, printable } from "~/lib/format";
 
 export function ShardTable({ cluster: { nodes, shards } }: { cluster: Schema["Cluster"] }) {
   const member = (id: number | null | undefined) => nodes.find((node) => node.id === id);
@@ -14,6 +14,7 @@ export function ShardTable({ cluster: { nodes, shards } }: { cluster: Schema["Cl
     caught_up,
     copied_bytes,
     total_bytes,
+    seconds_left,
   }: Schema["ShardReplica"]) {
     const { name = `node ${node}`, reachable } = member(node) ?? {};
     const lag =
@@ -24,6 +25,7 @@ export function ShardTable({ cluster: { nodes, shards } }: { cluster: Schema["Cl
       printable(name),
       role !== "voter" && role,
       reachable ? !caught_up && lag : "unreachable",
+      seconds_left != null && `about ${formatDuration(1000 * seconds_left)} left`,
     ];
     return (
       <Badge key={node} tone={!reachable ? "danger" : caught_up ? "neutral" : "warning"}>

@@ -262,10 +262,12 @@ fn lagging_node_shows_the_progress_of_its_copy() {
         done_bytes: 1 << 20,
         total_bytes: 5 << 20,
         waits_for_space: false,
+        seconds_left: Some(100),
     });
     assert_eq!(
         world.after(0).findings[0].cause,
-        "The node lags behind in shard 1. 1 of 5 MiB are copied to 1 replica."
+        "The node lags behind in shard 1. 1 of 5 MiB are copied to 1 replica. The remaining 4 MiB \
+         take about 2 min."
     );
 }
 

@@ -15,7 +15,7 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 
 use crate::ids::{BodyLocation, SegmentId, ShardId};
-use crate::log::Log;
+use crate::log::{Log, SavedBody};
 use crate::machine::{Bodies, LiveRef, Machine, Visitor};
 use crate::peer_message::BodyOf;
 
@@ -48,6 +48,8 @@ pub(super) struct Comparison {
 pub(super) struct Missing {
     wanted: VecDeque<Wanted>,
     bytes: u64,
+    /// For each wanted reference, whether [`Self::reuse`] has served it. It may be empty.
+    reused: Vec<bool>,
 }
 
 /// References into this node's log that only the new state has.
@@ -152,6 +154,55 @@ impl Missing {
     /// The disk space that the missing bodies need.
     pub(super) fn disk_bytes(&self) -> u64 {
         Log::adopted_bytes(self.bytes, self.wanted.len() as u64)
+    }
+
+    /// Uses a body that is already on this node's disk, if it is missing.
+    pub(super) fn reuse(
+        &mut self,
+        saved: &SavedBody,
+        machine: &mut impl Machine,
+        log: &mut dyn Bodies,
+        fetched: &mut Fetched,
+    ) {
+        let SavedBody {
+            key,
+            id,
+            place,
+            len,
+        } = *saved;
+        let mut live = Vec::new();
+        machine.live(key, id..=id, &mut live);
+        let from = live.first().map(|it| it.place);
+        let Some(from) = from.filter(|it| it.segment != SegmentId::NOWHERE) else {
+            return;
+        };
+        let first = self.wanted.partition_point(|it| it.1 < from);
+        let sharing = self.wanted.range(first..).take_while(|it| it.1 == from);
+        let sharing = sharing.zip(first..).filter(|(it, _)| it.0.len == len);
+        // A location in this node's log can equal one in the sender's, so the message must match.
+        let mut same = sharing
+            .clone()
+            .filter(|(it, _)| it.0 == BodyOf { key, id, len });
+        self.reused.resize(self.wanted.len(), false);
+        if same.next().is_none_or(|(_, at)| self.reused[at]) {
+            return;
+        }
+        for ((body, _), at) in sharing {
+            self.reused[at] = true;
+            repoint(machine, (body.key, body.id), from, place);
+            log.retain(body.key, body.id, place, len);
+            fetched.references.push((place, len));
+        }
+        self.bytes -= u64::from(len);
+        fetched.bytes += u64::from(len);
+    }
+
+    /// Removes the references that [`Self::reuse`] has served.
+    pub(super) fn forget_reused(&mut self) {
+        let mut reused = std::mem::take(&mut self.reused).into_iter();
+        if reused.len() > 0 {
+            self.wanted.retain(|_| reused.next() != Some(true));
+        }
     }
 
     /// The bodies to request next.

@@ -9,11 +9,11 @@ use crate::batch::Outcome;
 use crate::ids::{Index, Instant, Now, SegmentId};
 use crate::lane::background::HEAD_PART;
 use crate::log::checkpoint_file::{MACHINE_PART, Reader, Step};
-use crate::log::{Log, Position, Relocation};
+use crate::log::{CopyLabel, Log, Position, Relocation, SavedBody};
 use crate::machine::{Machine, Malformed};
 use crate::peer_message::{Transfer, TransferKind, compression};
 use crate::replica::{Head, Replica, State};
-use crate::timing::{DECLARE_DOWN_MILLIS, RETRY_MILLIS, SETTLE_MILLIS};
+use crate::timing::{DECLARE_DOWN_MILLIS, FAILURE_WINDOW_MILLIS, RETRY_MILLIS, SETTLE_MILLIS};
 
 /// No more bodies are requested while this many bytes wait for the disk.
 const PENDING_BYTES_MAX: u64 = 4 << 20;
@@ -40,6 +40,8 @@ pub(super) struct Install<M> {
     heard: Instant,
     /// A request is in flight.
     waits: bool,
+    /// The sender has been silent for long. The install waits for the next one, and delays no other.
+    pub(super) is_stalled: bool,
     rate: Rate,
 }
 
@@ -49,6 +51,8 @@ pub(super) enum Phase {
         rest: BytesMut,
     },
     Comparing(Option<Comparison>),
+    /// The log reads the bodies that an interrupted install has fetched.
+    Verifying(Missing),
     Bodies(Missing),
     /// All bodies have arrived, and must reach the disk.
     Syncing(Position),
@@ -77,6 +81,8 @@ pub(super) struct FetchLimits {
     pub(super) may_use_reserve: bool,
     /// An install that lacks more bytes is postponed, unless it is a follow-up.
     pub(super) bytes_max: u64,
+    /// An install that lacks more bytes keeps its progress through an interruption.
+    pub(super) large_bytes: u64,
 }
 
 /// Spaces an install's requests.
@@ -85,6 +91,9 @@ struct Rate {
     /// Overrides a lower share of the configured rate.
     bytes_per_second_min: u64,
     free_at: Instant,
+    /// The bytes received, and two earlier values with their times, the older one first.
+    received: u64,
+    samples: [(Instant, u64); 2],
 }
 
 impl Rate {
@@ -98,6 +107,21 @@ impl Rate {
     fn spend(&mut self, bytes: u64, share: u64, now: Instant) {
         let micros = bytes * 1_000_000 / share.max(self.bytes_per_second_min).max(1);
         self.free_at = Instant(self.free_at.max(now).0 + micros);
+        self.received += bytes;
+        let sample = (now, self.received);
+        match now.micros_since(self.samples[1].0) / (1000 * SETTLE_MILLIS) {
+            0 if self.received > bytes => {}
+            1 if self.received > bytes => self.samples = [self.samples[1], sample],
+            _ => self.samples = [sample; 2],
+        }
+    }
+
+    /// The time for further bytes at the rate of the 10 to 20 seconds until the last response.
+    fn seconds_for(&self, bytes: u64, heard: Instant) -> Option<u64> {
+        let (since, before) = self.samples[0];
+        let millis = Some(heard.micros_since(since) / 1000).filter(|it| *it >= RETRY_MILLIS)?;
+        let per_second = (self.received - before) * 1000 / millis;
+        (per_second > 0).then(|| bytes.div_ceil(per_second))
     }
 }
 
@@ -126,6 +150,7 @@ impl<M: Machine> Install<M> {
             asked: Instant(0),
             heard: offer.now,
             waits: false,
+            is_stalled: false,
             rate: Rate::default(),
         }
     }
@@ -233,15 +258,19 @@ impl<M: Machine> Install<M> {
         let source = self.source;
         let is_silent = self.waits && self.heard.plus_millis(DECLARE_DOWN_MILLIS) <= offer.now;
         let is_deserted = is_silent && source.from != offer.from;
-        if source.shard != offer.shard || offer.index < self.index {
+        if source.shard != offer.shard {
             // If bodies were already fetched, the install waits for the shard's next leader instead
             // of discarding them.
             return !is_deserted || self.fetched.bytes > 0;
         }
+        if offer.index < self.index {
+            // That leader may lack bodies of this state, and may need this replica to commit.
+            return !is_silent;
+        }
         if matches!(self.phase, Phase::Checkpoint { .. }) {
             return (source.from, source.number) == (offer.from, offer.number);
         }
-        if offer.index > source.index || is_deserted {
+        if offer.index > source.index || is_deserted || (is_silent && offer.index < source.index) {
             (self.source, self.waits) = (*offer, false);
         }
         true
@@ -262,28 +291,36 @@ impl<M: Machine> Install<M> {
         // The install is abandoned if the old state applies more entries, because they may release
         // bodies that the new state shares.
         let follows_log = applied >= self.index || self.base.is_some_and(|base| base != applied);
-        let is_silent = self.waits && self.heard.plus_millis(SETTLE_MILLIS) <= now;
-        if follows_log || is_silent || self.losses != log.adopted_losses() {
+        let is_silent_for = |millis| self.waits && self.heard.plus_millis(millis) <= now;
+        self.is_stalled = is_silent_for(SETTLE_MILLIS);
+        let has_progress = self.fetched.bytes > 0 && !is_silent_for(FAILURE_WINDOW_MILLIS);
+        if follows_log || (self.is_stalled && !has_progress) || self.losses != log.adopted_losses()
+        {
             return Verdict::Abandon;
         }
-        let mut has_begun = true;
+        let shard = self.source.shard;
         if let Phase::Comparing(comparison) = &mut self.phase {
             self.base = Some(applied);
             let (old, new) = (replica.machine_mut(), self.state.machine_mut());
             let comparison = comparison.get_or_insert_with(|| Comparison::new(old, new));
-            if let Some(missing) = comparison.step(old, new, &mut log.bodies(self.source.shard)) {
-                if let Some(micros) = self.behind_micros {
-                    self.rate.outpace(missing.bytes(), micros);
+            if let Some(missing) = comparison.step(old, new, &mut log.bodies(shard)) {
+                if let Some(verdict) = self.begin_bodies(&missing, log, limits) {
+                    return verdict;
                 }
-                (self.phase, has_begun) = (Phase::Bodies(missing), false);
+                self.phase = Phase::Verifying(missing);
+            }
+        }
+        let mut has_begun = true;
+        if let Phase::Verifying(missing) = &mut self.phase {
+            self.heard = now;
+            if !log.is_verifying(shard) {
+                missing.forget_reused();
+                (self.phase, has_begun) = (Phase::Bodies(std::mem::take(missing)), false);
             }
         }
         if let Phase::Bodies(missing) = &self.phase {
             if missing.disk_bytes() > log.space_for_catch_up(limits.may_use_reserve || has_begun) {
                 return Verdict::NoSpace(self.fetched.bytes + missing.bytes());
-            }
-            if !has_begun && self.behind_micros.is_none() && missing.bytes() > limits.bytes_max {
-                return Verdict::Postpone(missing.bytes());
             }
             if missing.first().is_none() {
                 self.phase = Phase::Syncing(log.adopted_tail());
@@ -294,6 +331,45 @@ impl<M: Machine> Install<M> {
                 Verdict::Complete
             }
             _ => Verdict::Continue,
+        }
+    }
+
+    /// Begins to obtain the missing bodies, unless they must wait for other installs.
+    fn begin_bodies(
+        &mut self,
+        missing: &Missing,
+        log: &mut Log,
+        limits: FetchLimits,
+    ) -> Option<Verdict> {
+        let shard = self.source.shard;
+        let is_resumed = log.partial_copies().any(|it| it.shard == shard);
+        if !is_resumed && missing.disk_bytes() > log.space_for_catch_up(limits.may_use_reserve) {
+            return Some(Verdict::NoSpace(missing.bytes()));
+        }
+        match self.behind_micros {
+            Some(micros) => self.rate.outpace(missing.bytes(), micros),
+            None if missing.bytes() > limits.bytes_max => {
+                return Some(Verdict::Postpone(missing.bytes()));
+            }
+            None => {}
+        }
+        let label = CopyLabel {
+            shard,
+            replica: self.source.replica,
+            epoch: self.state.applied().1.epoch() as u32,
+            index: self.index,
+        };
+        log.begin_copy(label, missing.bytes() > limits.large_bytes);
+        None
+    }
+
+    /// Takes the bodies that the new state needs from those that an earlier install has fetched.
+    pub(super) fn reuse(&mut self, bodies: &[SavedBody], log: &mut Log) {
+        if let Phase::Verifying(missing) = &mut self.phase {
+            let mut view = log.bodies(self.source.shard);
+            for body in bodies {
+                missing.reuse(body, self.state.machine_mut(), &mut view, &mut self.fetched);
+            }
         }
     }
 
@@ -357,7 +433,8 @@ impl<M: Machine> Install<M> {
     pub(super) fn deadline(&self, log: &Log) -> Option<Instant> {
         match self.phase {
             Phase::Comparing(_) => Some(Instant(0)),
-            Phase::Syncing(_) | Phase::Saving { .. } => None,
+            Phase::Verifying(_) if !log.is_verifying(self.source.shard) => Some(Instant(0)),
+            Phase::Verifying(_) | Phase::Syncing(_) | Phase::Saving { .. } => None,
             Phase::Bodies(_) if log.adopted_pending() >= PENDING_BYTES_MAX => None,
             _ if self.waits => Some(self.asked.plus_millis(RETRY_MILLIS).max(self.rate.free_at)),
             _ => Some(self.rate.free_at),
@@ -367,7 +444,7 @@ impl<M: Machine> Install<M> {
     /// The bytes that are still missing, while the install fetches bodies.
     pub(super) fn missing_bytes(&self) -> Option<u64> {
         match &self.phase {
-            Phase::Bodies(missing) => Some(missing.bytes()),
+            Phase::Verifying(missing) | Phase::Bodies(missing) => Some(missing.bytes()),
             _ => None,
         }
     }
@@ -378,10 +455,17 @@ impl<M: Machine> Install<M> {
             Phase::Checkpoint { reader, .. } => {
                 (reader.offset(), checkpoint.saturating_sub(reader.offset()))
             }
-            Phase::Bodies(missing) => (checkpoint + self.fetched.bytes, missing.bytes()),
+            Phase::Verifying(missing) | Phase::Bodies(missing) => {
+                (checkpoint + self.fetched.bytes, missing.bytes())
+            }
             _ => (checkpoint + self.fetched.bytes, 0),
         };
+        let is_fetching = matches!(self.phase, Phase::Bodies(_)) && !self.is_stalled;
         CatchUp {
+            seconds_left: self
+                .rate
+                .seconds_for(left, self.heard)
+                .filter(|_| is_fetching),
             done_bytes,
             total_bytes: done_bytes + left,
             waits_for_space: false,
@@ -407,8 +491,9 @@ impl<M: Machine> Install<M> {
         (self.base, self.phase) = (None, Phase::Saving { begun: false });
     }
 
-    /// Releases the fetched bodies, unless the replica has taken them over.
+    /// Leaves the fetched bodies to the next install, unless the replica has taken them over.
     pub(super) fn abandon(self, log: &mut Log) {
+        log.interrupt_copy(self.source.shard);
         if self.fetched.bytes > 0 {
             log.reconsider_copies();
         }
@@ -437,6 +522,17 @@ fn invalid_checkpoint(cause: &'static str) -> Malformed {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn estimate_follows_the_recent_rate() {
+        let (mut rate, at) = (Rate::default(), |it: u64| Instant(0).plus_millis(1000 * it));
+        rate.spend(100, 1, at(5));
+        assert_eq!(rate.seconds_for(1_000, at(5)), None);
+        for (seconds, bytes, expected) in [(6..=9, 100, 10), (10..=40, 10, 100)] {
+            seconds.clone().for_each(|it| rate.spend(bytes, 1, at(it)));
+            assert_eq!(rate.seconds_for(1_000, at(*seconds.end())), Some(expected));
+        }
+    }
 
     #[test]
     fn time_to_save_a_checkpoint_grows_with_its_size_up_to_a_limit() {

@@ -1,11 +1,12 @@
-//! Tests the order and the rate in which a node rebuilds its replicas.
+//! Tests the order and the rate in which a node rebuilds its replicas, and interruptions of that.
 
 use super::Pair;
 use crate::consensus::MemberChange;
-use crate::ids::{NodeId, ReplicaId, ShardId};
+use crate::ids::{NodeId, ReplicaId, SegmentId, ShardId};
 use crate::inbox::Input;
 use crate::lane::Options;
 use crate::lane::tests::double::put;
+use crate::log::disk::FileName;
 
 const MIB: u32 = 1 << 20;
 
@@ -95,4 +96,105 @@ fn replica_catches_up_while_its_shard_grows_faster_than_the_transfer_rate() {
         }
     }
     panic!("the replica still lags after {} installs", pair.downloads);
+}
+
+/// A joiner that has copied about half of 16 MiB, at 1 MiB per second.
+fn half_copied() -> Pair {
+    let mut pair = Pair::new();
+    pair.limit_copies();
+    pair.store(1, 64, MIB / 4);
+    pair.add_learner(1);
+    pair.pass(8_000);
+    assert!((7..=9).contains(&pair.copied_mebibytes()));
+    pair
+}
+
+impl Pair {
+    fn limit_copies(&mut self) {
+        self.options(1).transfer_bytes_per_second = MIB.into();
+        self.options(1).limits.large_install_bytes = MIB.into();
+    }
+
+    fn copied_mebibytes(&self) -> u64 {
+        let progress = self.status(1).health.catch_up;
+        progress.map_or(0, |it| it.done_bytes / u64::from(MIB))
+    }
+
+    fn restart_joiner(&mut self, replica: u32) {
+        self.start(1);
+        self.limit_copies();
+        let (shard, replica) = (ShardId(1), ReplicaId::new(NodeId(2), replica));
+        self.link(Input::AddReplica { shard, replica }, 1);
+        self.pass(1_000);
+    }
+
+    fn joiners_files(&self) -> (usize, u64) {
+        let disk = &self.nodes[1].disk;
+        let is_marker = |it: &&FileName| matches!(it, FileName::PartialCopy { .. });
+        let is_copy = |it: &FileName| matches!(it, FileName::Segment(id) if id.is_compacted());
+        let copies = disk.names().into_iter().filter(is_copy);
+        let bytes = copies.filter_map(|it| disk.len(it)).sum();
+        (disk.names().iter().filter(is_marker).count(), bytes)
+    }
+}
+
+#[test]
+fn copy_continues_after_a_restart_and_fetches_only_corrupt_bodies_again() {
+    let mut pair = half_copied();
+    let left = pair
+        .status(1)
+        .health
+        .catch_up
+        .and_then(|it| it.seconds_left);
+    assert!(left.is_some_and(|it| (7..=10).contains(&it)), "{left:?}");
+    pair.crash();
+    let copies = FileName::Segment(SegmentId::compacted(1));
+    assert!(pair.nodes[1].disk.flip_bit(copies, MIB.into(), 0));
+    pair.restart_joiner(9);
+    assert!(pair.copied_mebibytes() >= 7);
+    pair.pass(10_000);
+    assert!(pair.has_caught_up(1));
+    let (markers, bytes) = pair.joiners_files();
+    assert_eq!((markers, bytes / u64::from(MIB / 4)), (0, 64 + 1));
+    pair.crash();
+    pair.restart_joiner(9);
+    assert_eq!(pair.values(1).len(), 64);
+    assert!(pair.damaged.is_empty());
+}
+
+#[test]
+fn copy_waits_for_a_sender_that_is_away() {
+    let mut pair = half_copied();
+    pair.drops_founder_messages = true;
+    pair.pass(60_000);
+    let progress = pair.status(1).health.catch_up.expect("is kept");
+    assert_eq!(progress.seconds_left, None);
+    pair.drops_founder_messages = false;
+    pair.pass(12_000);
+    assert!(pair.has_caught_up(1));
+    assert_eq!(pair.downloads, 1);
+}
+
+#[test]
+fn partial_copy_of_another_replica_is_deleted() {
+    let mut pair = half_copied();
+    pair.crash();
+    pair.start(1);
+    pair.pass(5_000);
+    assert_eq!(pair.joiners_files().0, 1);
+    pair.crash();
+    pair.restart_joiner(10);
+    assert_eq!(pair.joiners_files(), (0, 0));
+}
+
+#[test]
+fn sender_writes_checkpoints_during_a_copy_without_restarting_it() {
+    let mut pair = half_copied();
+    let durable = |pair: &Pair| pair.lane(0).shards.store.log.durable_checkpoint(ShardId(1));
+    let before = durable(&pair);
+    pair.store(1, 80, MIB / 4);
+    assert_ne!(durable(&pair), before);
+    pair.pass(10_000);
+    assert!(pair.has_caught_up(1));
+    assert_eq!(pair.downloads, 1);
 }
