@@ -56,8 +56,8 @@ impl Queues {
     pub fn new(logged: bool, queues: u64, body_bytes: usize) -> Self {
         let mut all = Self {
             shard: Shard::new(ShardOptions {
-                shard: ShardId(1),
                 logged,
+                ..ShardOptions::of(ShardId(1))
             }),
             bodies: Newest(Bytes::new()),
             effects: Vec::new(),

@@ -7,6 +7,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -25,6 +26,13 @@ const STREAM_PLUGIN: &str = "rabbitmq_stream";
 pub(crate) const DEV_OFFSET: &str = "3000";
 /// The cluster ports of all nodes that `warren dev` can start with [`DEV_OFFSET`].
 const DEV_CLUSTER_PORTS: RangeInclusive<u16> = 28_672..=28_691;
+
+static IS_AGED: AtomicBool = AtomicBool::new(false);
+
+/// Sets whether the nodes that start later have the counters of ten years.
+pub(crate) fn set_aged(is_aged: bool) {
+    IS_AGED.store(is_aged, Ordering::Relaxed);
+}
 
 /// A running broker, which is one node or a cluster.
 #[derive(Debug)]
@@ -68,7 +76,12 @@ impl Broker {
 
     /// Starts one Warren node with additional `flags`, and waits until it is ready.
     pub(crate) fn warren(binary: &Path, flags: &[&str]) -> Result<Self> {
-        Self::one_node(binary, flags, None)
+        Self::one_node(binary, flags, None, None)
+    }
+
+    /// Starts one Warren node with this data directory.
+    pub(crate) fn warren_in(binary: &Path, data: &Path) -> Result<Self> {
+        Self::one_node(binary, &[], None, Some(data))
     }
 
     /// Starts a cluster with `warren dev`, and waits until all shards are placed.
@@ -89,13 +102,21 @@ impl Broker {
         threads: Option<usize>,
     ) -> Result<Self> {
         match nodes {
-            1 => Self::one_node(binary, &[], threads),
+            1 => Self::one_node(binary, &[], threads, None),
             _ => Self::cluster(binary, nodes, &[], threads),
         }
     }
 
-    fn one_node(binary: &Path, flags: &[&str], threads: Option<usize>) -> Result<Self> {
+    fn one_node(
+        binary: &Path,
+        flags: &[&str],
+        threads: Option<usize>,
+        data: Option<&Path>,
+    ) -> Result<Self> {
         let mut broker = Self::new("warren", version(binary)?)?;
+        if let Some(data) = data {
+            data.clone_into(&mut broker.data);
+        }
         let mut command = Command::new(binary);
         launcher::add_start_arguments(&mut command, &broker.data, launcher::ANY_PORTS);
         broker.start_warren(command.args(flags), threads)?;
@@ -292,6 +313,9 @@ impl Broker {
         if let Some(threads) = threads {
             println!("# connection threads per node: {threads}");
             launcher::set_threads(command, threads);
+        }
+        if IS_AGED.load(Ordering::Relaxed) {
+            launcher::set_aged(command);
         }
         let starting = start(command, &self.directory.0, &self.delays)?;
         let output = starting.output_until("ready");

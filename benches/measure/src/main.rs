@@ -18,6 +18,7 @@ mod measurements;
 mod process;
 mod table;
 mod users_load;
+mod volume;
 
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
@@ -55,6 +56,9 @@ struct CommonOptions {
     /// Report the medians of this many rounds [default: 1 to 5, or 50 for `failover`]
     #[arg(long, global = true, value_name = "N")]
     rounds: Option<NonZeroUsize>,
+    /// Start Warren's nodes with the counters of ten years of heavy use
+    #[arg(long, global = true)]
+    aged: bool,
     #[command(flatten)]
     delays: Delays,
 }
@@ -87,6 +91,7 @@ impl CommonOptions {
 
 fn main() -> ExitCode {
     let line = CommandLine::parse();
+    brokers::set_aged(line.common.aged);
     match line.measurement.run(&line.common) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -159,6 +164,7 @@ mod tests {
             "stream-protocol --nodes 0",
             "capacity --queues 199",
             "users --nodes 2",
+            "volume --iops 0",
             "threads --threads 1,0",
             "workloads --no-rabbitmq --chart a.svg",
             "versus --other amqp://127.0.0.1",

@@ -12,6 +12,7 @@ use warren_broker_core::interchange::{
 };
 use warren_broker_core::shard::{Shard, ShardOptions};
 use warren_broker_core::topology::Topology;
+use warren_cluster_core::age::Age;
 use warren_cluster_core::ids::ShardId;
 use warren_cluster_core::rows::{Committed, Precondition, Transaction, Write};
 
@@ -19,6 +20,9 @@ use crate::audit::{Event, Principal, on_behalf_of};
 use crate::broker::{Broker, random, random_salt};
 use warren_config::Config;
 use warren_config::rabbitmq::RABBITMQ_VERSION;
+
+/// Tests set this variable for all nodes of a new cluster, so that its counters begin at high values.
+const AGED_VARIABLE: &str = "TEST_WARREN_AGED";
 
 /// The first user of a new node if the configuration names none. It can log in only from loopback.
 const GUEST: &str = "guest";
@@ -33,7 +37,12 @@ pub fn open(broker: &Arc<Broker>) -> anyhow::Result<()> {
     // rather than fail, and the memory alarm blocks them long before this limit is reached.
     let pending_bytes_limit =
         broker.memory_share(IN_FLIGHT_PARTS, warren_cluster::PENDING_BYTES_LIMIT);
+    let age = match std::env::var_os(AGED_VARIABLE) {
+        Some(_) => Age::TEN_YEARS,
+        None => Age::default(),
+    };
     let options = warren_cluster::Options {
+        age,
         pending_bytes_limit,
         shards: config.shards,
         segment_bytes: config.storage.segment_bytes,
@@ -42,7 +51,7 @@ pub fn open(broker: &Arc<Broker>) -> anyhow::Result<()> {
         confirms_before_sync: !config.storage.log_sync,
         ..warren_cluster::Options::new(config.data_dir.clone(), config.node_name.clone())
     };
-    let machine = |shard: ShardId| Shard::new(ShardOptions::of(shard));
+    let machine = |shard: ShardId| Shard::new(ShardOptions::aged(shard, age));
     let sink = Arc::clone(broker);
     let lane = warren_cluster::start(&options, machine, sink)?;
     let audit = broker.audit();

@@ -66,7 +66,7 @@ pub use crate::status::{CatchUp, DiskStatus, Failures, PeerStatus, ShardHealth, 
 pub use admission::DiskAlarm;
 pub use clock::WALL_CLOCK_GAIN_MILLIS;
 pub use options::Options;
-pub use status::{LaneMemory, LaneMetrics};
+pub use status::{LaneMemory, LaneMetrics, UsedNumbers};
 pub use waits::{Wait, WaitCause};
 
 use admission::Admission;

@@ -7,6 +7,7 @@
 //! over. Comments such as "(rule 7)" cite the safety rules in `docs/internals/safety.md`. The
 //! glossary is in `docs/architecture.md`.
 
+pub mod age;
 pub mod batch;
 pub mod broken;
 mod cases;

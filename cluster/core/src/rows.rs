@@ -44,6 +44,13 @@ impl Version {
         Self(Self::LOCAL | node | incarnation)
     }
 
+    /// How many of a process's local versions are used. From 100 on, only deletions are accepted,
+    /// for which the remaining ones suffice.
+    pub(crate) fn used_local_percent(self) -> u32 {
+        const USABLE: u64 = (1 << Version::INCARNATION_SHIFT) - (1 << 32);
+        ((self.0 & ((1 << Self::INCARNATION_SHIFT) - 1)) / (USABLE / 100)) as u32
+    }
+
     /// The version to which a forced recovery jumps. No lost replica can have used it, either by
     /// continuing from this version or after its own earlier recovery.
     #[must_use]

@@ -62,6 +62,12 @@ pub fn disable_read_ahead(file: &File) {
     let _ = rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::Random);
 }
 
+/// Starts reading a range of a file into the page cache. It is only advice.
+pub fn start_read(file: &File, offset: u64, len: u64) {
+    let len = std::num::NonZeroU64::new(len.max(1));
+    let _ = rustix::fs::fadvise(file, offset, len, rustix::fs::Advice::WillNeed);
+}
+
 /// Opens a file for writes that bypass the page cache and are aligned to [`BLOCK_BYTES`].
 ///
 /// Returns `None` if that fails, or if the file system is neither ext4 nor XFS. Those two are known

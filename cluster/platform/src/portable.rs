@@ -35,6 +35,9 @@ pub fn start_write_back(_file: &File, _offset: u64, _len: u64) -> io::Result<()>
 /// Does nothing, because macOS lacks `posix_fadvise`.
 pub fn disable_read_ahead(_file: &File) {}
 
+/// Does nothing, because macOS lacks `posix_fadvise`.
+pub fn start_read(_file: &File, _offset: u64, _len: u64) {}
+
 /// POSIX has no direct I/O, so the caller has to write through the page cache.
 #[must_use]
 pub fn open_direct(_path: &Path) -> Option<File> {

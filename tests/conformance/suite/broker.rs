@@ -13,7 +13,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 use warren_launcher::{
-    ANY_PORTS, Running, Starting, add_start_arguments, address, until, vary_threads,
+    ANY_PORTS, Running, Starting, add_start_arguments, address, set_aged, until, vary_threads,
 };
 
 use crate::list;
@@ -134,6 +134,9 @@ impl Broker {
             let mut command = Command::new(binary);
             // A single node has one connection thread, and three nodes have 2, 4 and 8.
             vary_threads(&mut command, number + usize::from(count > 1));
+            if count > 1 {
+                set_aged(&mut command);
+            }
             let node = start_node(command, folder, nodes.first())?;
             let amqp = address(&node.running.ready_line, "amqp")?;
             urls.push(format!("amqp://guest:guest@{amqp}/%2f"));

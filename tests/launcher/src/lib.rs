@@ -48,6 +48,12 @@ pub fn vary_threads(command: &mut Command, node_number: usize) {
     }
 }
 
+/// Gives a new node the counters of ten years of heavy use. All nodes of its cluster need this, at
+/// every start.
+pub fn set_aged(command: &mut Command) {
+    command.env("TEST_WARREN_AGED", "1");
+}
+
 /// Appends `start`, the data directory and the addresses of [`LISTENERS`] to a command.
 pub fn add_start_arguments(command: &mut Command, data: &Path, addresses: [impl AsRef<str>; 4]) {
     command.args(["start", "--data-dir"]).arg(data);

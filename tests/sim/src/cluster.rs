@@ -230,7 +230,8 @@ impl Cluster {
         Self::with_options(seed, run_options, rng, trace)
     }
 
-    fn with_options(seed: u64, run_options: RunOptions, mut rng: Rng, trace: Trace) -> Self {
+    fn with_options(seed: u64, mut run_options: RunOptions, mut rng: Rng, trace: Trace) -> Self {
+        run_options.lane.age = crate::run_options::age_of(seed);
         trace.say(|| format!("{run_options:?}"));
         let mut cluster = Self {
             checker: Checker::of_seed(seed),

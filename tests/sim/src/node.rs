@@ -73,7 +73,7 @@ pub struct Options {
 impl Options {
     fn take_incarnation(&self) -> u64 {
         self.incarnations.set(self.incarnations.get() + 1);
-        self.incarnations.get()
+        self.lane.age.starts + self.incarnations.get()
     }
 }
 
@@ -181,7 +181,7 @@ impl Node {
     /// Fails if the lane cannot be recovered.
     pub fn start(options: Options, disk: &mut SimDisk, seed: u64) -> Result<Self, lane::Error> {
         let incarnation = options.take_incarnation();
-        let machine = |shard: ShardId| Shard::new(ShardOptions::of(shard));
+        let machine = |shard: ShardId| Shard::new(ShardOptions::aged(shard, options.lane.age));
         let lane_options = lane::Options {
             incarnation: Incarnation(incarnation),
             ..options.lane.clone()

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use warren_broker_core::client::SessionOptions;
 use warren_broker_core::endpoint::EndpointOptions;
 use warren_broker_core::shard::input::Window;
+use warren_cluster_core::age::Age;
 use warren_cluster_core::ids::{Incarnation, NodeId};
 use warren_cluster_core::lane;
 
@@ -117,6 +118,15 @@ impl RunOptions {
             options.faults.rot = 0;
         }
         options
+    }
+}
+
+/// One seed in four begins with the counters of an old cluster.
+pub(crate) fn age_of(seed: u64) -> Age {
+    if seed % 4 == 1 {
+        Age::TEN_YEARS
+    } else {
+        Age::default()
     }
 }
 

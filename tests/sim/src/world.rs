@@ -89,7 +89,8 @@ struct World {
 impl World {
     fn new(seed: u64, trace: Trace) -> Self {
         let mut rng = Rng::new(seed);
-        let run_options = RunOptions::draw(&mut rng.fork());
+        let mut run_options = RunOptions::draw(&mut rng.fork());
+        run_options.node.lane.age = crate::run_options::age_of(seed);
         trace.say(|| format!("{run_options:?}"));
         let mut slots = Vec::new();
         let publisher = || ClientSlot {

@@ -19,6 +19,7 @@ mod shovel;
 mod stream_protocol;
 mod tls;
 mod users;
+mod volume;
 mod workloads;
 
 use anyhow::{Result, bail};
@@ -81,6 +82,9 @@ pub(crate) enum Measurement {
     Users(users::Options),
     /// Transient messages, latency, declares and connections on one node, compared with RabbitMQ
     Versus(workloads::Options),
+    /// Writes beside an old backlog, a cold drain and returning users on a model of a cloud volume
+    /// (needs root)
+    Volume(volume::Options),
     /// The part of `workloads` with targets against 0.3.0, such as prefetch 1 and single confirms
     Workers(workloads::CheckedOptions),
     /// Checked throughput of queues and streams, compared with RabbitMQ and an earlier Warren
@@ -148,6 +152,7 @@ impl Measurement {
             Self::Transient(options) => workloads::transient(options)?.run(&warren()?, rounds(5)),
             Self::Users(options) => users::run(&warren()?, rounds(1), options),
             Self::Versus(options) => workloads::on_one_node(options)?.run(&warren()?, rounds(5)),
+            Self::Volume(options) => volume::run(&warren()?, rounds(3), options),
             Self::Workers(options) => workloads::of_workers(options)?.run(&warren()?, rounds(5)),
             Self::Workloads(options) => workloads::checked(options)?.run(&warren()?, rounds(5)),
             Self::Zones(options) => workloads::in_zones(options)?.run(&warren()?, rounds(5)),

@@ -133,7 +133,9 @@ fn check_waits(session: &mut impl Handler, cx: &mut StepContext<'_, '_>) {
         if let Err(error) = client.endpoint.check_missed(cx) {
             return session.report(error, Cause::Publish, cx);
         }
-        if let Err(error) = client.check_unfinished(partial, could_send, cx) {
+        let checked = client.endpoint.check_holder_numbers();
+        if let Err(error) = checked.and_then(|()| client.check_unfinished(partial, could_send, cx))
+        {
             return session.report(error, Cause::Other, cx);
         }
     }

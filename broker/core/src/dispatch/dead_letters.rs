@@ -33,8 +33,8 @@ use first_death::FirstDeath;
 pub use histories::copies_for_new_bindings;
 pub use router::Router;
 
-/// An unlogged shard restarts its sequence numbers with the process. The bits of a dead letter's
-/// number from this position on therefore hold the incarnation with which the process started.
+/// An unlogged shard restarts its sequence numbers with the process. A dead letter's number
+/// therefore begins at the incarnation with which the process started, shifted by this many bits.
 const INCARNATION_SHIFT: u32 = 32;
 
 /// The header with the names of the queues for which a message is held.
@@ -446,6 +446,18 @@ fn by_shard<'a>(found: impl Iterator<Item = &'a Destination>) -> Vec<(ShardId, V
     to
 }
 
+fn unlogged_number(born: u64, count: u64) -> u64 {
+    (born << INCARNATION_SHIFT) + count
+}
+
+/// The incarnation that a process must have used up once its unlogged shard has had `count` dead
+/// letters. The next process would otherwise repeat numbers, and its dead letters would be dropped
+/// as duplicates. It rises long before that is necessary.
+#[must_use]
+pub fn incarnation_to_skip(born: u64, count: u64) -> u64 {
+    born + (count >> (INCARNATION_SHIFT - 1))
+}
+
 /// Encodes dead letters as a batch of enqueue commands.
 #[must_use]
 pub fn commands(
@@ -467,7 +479,7 @@ pub fn commands(
             continue;
         };
         let number = match from.is_unlogged() {
-            true => born << INCARNATION_SHIFT | letter.number,
+            true => unlogged_number(born, letter.number),
             false => letter.number,
         };
         let name = (from, number);

@@ -277,6 +277,7 @@ impl Shard {
             queue.auto_delete = create.auto_delete;
             queue.reserved = create.reserved.0;
             queue.options = self.slots.options(create.options);
+            queue.next += self.options.skipped_ids_of(queue.options.as_deref());
             let slot = self.slots.insert(queue);
             if self.leader.is_here() {
                 self.leader.schedule(slot, now);

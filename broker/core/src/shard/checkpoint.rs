@@ -133,7 +133,8 @@ impl CheckpointState {
         (deleted_queues, outbox, versions): (&DeletedQueues, &Outbox, Versions),
         out: &mut dyn CheckpointWriter,
     ) {
-        self.epoch += 1;
+        // Restored queues have epoch 0.
+        self.epoch = self.epoch.wrapping_add(1).max(1);
         self.active = true;
         (self.slot, self.number, self.in_dead) = (0, 0, false);
         let mut chunk = vec![VERSION, SHARD];

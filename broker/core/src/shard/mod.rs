@@ -78,6 +78,7 @@ pub mod wire;
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
+use warren_cluster_core::age::Age;
 use warren_cluster_core::batch::Batch;
 use warren_cluster_core::ids::{BodyLocation, Index, Instant, NodeId, ShardId, Term};
 use warren_cluster_core::machine::{
@@ -109,13 +110,38 @@ pub struct ShardOptions {
     /// Whether commands go through a log, from which the shard can be restored. The leader of an
     /// unlogged shard changes queues immediately, and needs no reservations.
     pub logged: bool,
+    /// The ids of a new queue's messages begin after this one ([`Age::messages`]).
+    pub skipped_ids: u64,
 }
 
 impl ShardOptions {
     #[must_use]
     pub fn of(shard: ShardId) -> Self {
-        let logged = !shard.is_unlogged();
-        Self { shard, logged }
+        Self::aged(shard, Age::default())
+    }
+
+    #[must_use]
+    pub fn aged(shard: ShardId, age: Age) -> Self {
+        Self {
+            shard,
+            logged: !shard.is_unlogged(),
+            skipped_ids: age.messages,
+        }
+    }
+
+    /// A stream's ids are not skipped, because clients see them as offsets.
+    fn skipped_ids_of(self, options: Option<&queue::options::Options>) -> u64 {
+        if options.is_some_and(|it| it.stream.is_some()) {
+            0
+        } else {
+            self.skipped_ids
+        }
+    }
+
+    /// The number of messages that the queue has ever had.
+    fn published(self, queue: &queue::Queue) -> u64 {
+        let last = queue.next - 1;
+        last.checked_sub(self.skipped_ids).unwrap_or(last)
     }
 }
 

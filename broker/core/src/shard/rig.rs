@@ -107,8 +107,8 @@ impl CheckpointWriter for Chunks {
 impl Rig {
     pub(crate) fn new(logged: bool) -> Self {
         let options = ShardOptions {
-            shard: ShardId(1),
             logged,
+            ..ShardOptions::of(ShardId(1))
         };
         let mut rig = Self {
             options,

@@ -287,12 +287,12 @@ impl Shard {
     }
 
     fn levels_of(&self, slot: &Slot) -> Option<QueueLevels> {
-        let is_used = slot.queue.next > 1
+        let is_used = self.options.published(&slot.queue) > 0
             || slot.delivery.is_some()
             || self.leader.statistics.attempts.contains_key(&slot.queue.id);
         (is_used && !slot.queue.closed).then(|| QueueLevels {
             migrated: self.backup.migrated(slot.queue.id),
-            ..levels(self.options.shard, slot, &self.leader.statistics)
+            ..levels(self.options, slot, &self.leader.statistics)
         })
     }
 
@@ -337,6 +337,12 @@ impl Shard {
         &self.counters.totals
     }
 
+    /// The number of the shard's newest dead letter.
+    #[must_use]
+    pub fn last_dead_letter(&self) -> u64 {
+        self.outbox.last_number()
+    }
+
     /// Takes the discards of single queues since the last call.
     #[must_use]
     pub fn take_discards(&self) -> DiscardsByQueue {
@@ -344,7 +350,7 @@ impl Shard {
     }
 }
 
-fn levels(shard: ShardId, slot: &Slot, statistics: &LeaderStatistics) -> QueueLevels {
+fn levels(options: super::ShardOptions, slot: &Slot, statistics: &LeaderStatistics) -> QueueLevels {
     let (queue, delivery) = (&slot.queue, slot.delivery.as_deref());
     let all = queue.messages.len();
     let ready = delivery.map_or(all, |it| it.waiting(queue));
@@ -358,14 +364,14 @@ fn levels(shard: ShardId, slot: &Slot, statistics: &LeaderStatistics) -> QueueLe
     });
     QueueLevels {
         id: queue.id,
-        shard,
+        shard: options.shard,
         ready: ready + queue.retained(),
         unacked,
         // Messages that are being removed are assumed to have the average size.
         bytes: stream.map_or_else(|| share(queue.bytes, ready + unacked, all), |it| it.bytes),
         awaiting_retry: delivery.map_or(0, |it| it.awaiting_retry()),
         dead: queue.dead().map_or(0, |it| it.messages.len()),
-        published: queue.next - 1,
+        published: options.published(queue),
         migrated: 0,
         consumers: delivery.map_or(0, |it| it.consumers()),
         has_capacity: delivery.is_some_and(|it| it.has_demand()),

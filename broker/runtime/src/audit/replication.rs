@@ -130,7 +130,9 @@ fn store(storage: &Storage, copy: &Folder, chunk: &TrailChunk) -> io::Result<()>
     let mut copies = files::folders(&storage.folder);
     copies.retain(|folder| {
         let name = folder.0.file_name().and_then(|name| name.to_str());
+        // The copy of a removed node is empty once its records have expired.
         name.is_some_and(|name| name.starts_with(PREFIX))
+            && folder.numbers().is_ok_and(|it| !it.is_empty())
     });
     let limit = Limit {
         bytes: storage.part_bytes() / copies.len().max(1) as u64,

@@ -6,11 +6,13 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use warren_broker_core::definitions::RowStore;
+use warren_broker_core::dispatch::dead_letters::incarnation_to_skip;
 use warren_broker_core::dispatch::work::Work;
 use warren_broker_core::node::NODE;
 use warren_broker_core::operations::incarnations::{self, Next, OutageCheck, UnreachableNodes};
 use warren_broker_core::operations::mqtt_leftovers::{GRACE_MILLIS, MqttLeftovers};
 use warren_broker_core::operations::orphans;
+use warren_broker_core::shard::Shard;
 use warren_broker_core::topology::Topology;
 use warren_cluster::task::spawn_blocking;
 use warren_cluster_core::ids::{Incarnation, NodeId, ShardId};
@@ -182,12 +184,31 @@ pub async fn renew(broker: &Arc<Broker>) {
     announce_incarnation(broker);
 }
 
+/// Uses up an incarnation if the dead letters of this node's memory queues need its numbers.
+/// `skipped` is the highest one so far.
+async fn skip_incarnation(broker: &Broker, skipped: &mut u64) {
+    let (lane, shard) = (
+        broker.lane().clone(),
+        ShardId::queues_of(broker.home().node),
+    );
+    let count = lane.inspect(|it| it.machine(shard).map_or(0, Shard::last_dead_letter));
+    if incarnation_to_skip(lane.incarnation(), count) > *skipped {
+        match spawn_blocking(move || lane.next_incarnation()).await {
+            Ok(Ok(incarnation)) => *skipped = incarnation,
+            Ok(Err(error)) => tracing::error!(%error, "cannot reserve numbers for dead letters"),
+            Err(error) => tracing::error!(%error, "cannot reserve numbers for dead letters"),
+        }
+    }
+}
+
 /// Deletes obsolete rows. On the leader of the definitions, it also fences nodes that stay down.
 pub async fn watch(broker: Arc<Broker>) {
     let mut gone = UnreachableNodes::default();
     let mut leftovers = MqttLeftovers::default();
+    let mut skipped = broker.lane().incarnation();
     loop {
         tokio::time::sleep(warren_cluster::until_next_poll()).await;
+        skip_incarnation(&broker, &mut skipped).await;
         let mut work = Work::default();
         let leads_definitions = broker.leads_definitions();
         let (topology, here) = (broker.topology().clone(), broker.home().node);

@@ -81,6 +81,16 @@ impl<M: Machine, T: Copy> Definitions<'_, M, T> {
             return false;
         };
         let is_deletion = |write: &Write| matches!(write, Write::Delete { .. });
+        if shard == ShardId::LOCAL_DEFINITIONS
+            && self.shards.rows[at]
+                .machine()
+                .version()
+                .used_local_percent()
+                >= 100
+            && !transaction.writes.iter().all(is_deletion)
+        {
+            return false;
+        }
         // A leftover report of late copies would disconnect subscribers that have received them.
         if self.lifecycle.is_stopping()
             && self.remote_queues.may_withdraw_report(now.mono)

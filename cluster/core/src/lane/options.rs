@@ -1,5 +1,6 @@
 //! The settings of a lane.
 
+use crate::age::Age;
 use crate::consensus;
 use crate::ids::{Incarnation, NodeId, ShardId};
 use crate::limits::Limits;
@@ -39,6 +40,7 @@ pub struct Options {
     /// The maximum rate at which a replica downloads its state while it is being rebuilt.
     pub transfer_bytes_per_second: u64,
     pub limits: Limits,
+    pub age: Age,
 }
 
 impl Options {
@@ -63,6 +65,7 @@ impl Options {
             checkpoint_step_bytes: 64 << 10,
             transfer_bytes_per_second: 64 << 20,
             limits: Limits::default(),
+            age: Age::default(),
         }
     }
 

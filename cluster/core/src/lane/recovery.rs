@@ -182,8 +182,14 @@ impl<M: Machine> RestoredShards<M> {
         let shards = options.shards;
         let queues =
             std::iter::once(ShardId::queues_of(options.node)).chain((1..=shards).map(ShardId));
+        let is_founder = !options.initial_voters.is_empty();
+        let version = if is_founder {
+            options.age.version
+        } else {
+            Version(0)
+        };
         let rows = [
-            (ShardId::DEFINITIONS, Rows::default()),
+            (ShardId::DEFINITIONS, Rows::beginning_at(version)),
             (
                 ShardId::LOCAL_DEFINITIONS,
                 Rows::beginning_at(Version::local(options.node, options.incarnation)),
@@ -300,10 +306,19 @@ impl<M: Machine> Shard<M> {
         let initial_voters = options.initial_voters.iter();
         let voters: Vec<_> = initial_voters.map(|node| founding(shard, *node)).collect();
         let here = |replica: &&ReplicaId| replica.node() == options.node;
+        let replica = voters.iter().find(here).copied();
+        let (commit, term) = match replica {
+            Some(_) if !shard.is_unlogged() => (options.age.index, options.age.term),
+            _ => Default::default(),
+        };
         Self {
-            state: State::new(shard, machine),
-            replica: voters.iter().find(here).copied(),
-            hard: DurableState::default(),
+            state: State::new(shard, machine).after((commit, term)),
+            replica,
+            hard: DurableState {
+                term,
+                commit,
+                ..DurableState::default()
+            },
             members: Members {
                 voters,
                 ..Members::default()
@@ -421,6 +436,7 @@ impl<M: Machine> Restore for Shard<M> {
             self.replica = None;
             self.last_removed = head.hard.vote;
             self.restored = Some(head.applied);
+            self.state = State::new(head.shard, self.state.machine().blank());
             return Ok(());
         }
         self.replica = Some(head.replica);
@@ -501,9 +517,10 @@ fn corrupt(cause: &'static str) -> Malformed {
 ///
 /// A shard gives a known incarnation its existing origin, with all recorded outcomes. An old copy
 /// of the data directory or a lost write can repeat an incarnation, so random bits are added to
-/// distinguish the processes. Only 16 bits are used, because claims need further bits below them.
+/// distinguish the processes. Only 15 bits are used, because the count of claims needs 16 bits below them,
+/// and can carry into them.
 fn origin<T: Copy>(shard: ShardId, options: &Options) -> Origin<T> {
-    let random = options.seed & u64::from(u16::MAX);
+    let random = options.seed & u64::from(u16::MAX >> 1);
     Origin::new(origin::Options {
         node: options.node,
         incarnation: Incarnation(options.incarnation.0 << u16::BITS | random),
@@ -519,6 +536,7 @@ fn log_options(options: &Options) -> log::Options {
         recent_bytes: options.recent_bytes,
         read_cache_bytes: options.read_cache_bytes,
         checkpoint_bytes: options.checkpoint_bytes_min,
+        age: options.age,
         ..log::Options::new(options.log)
     }
 }

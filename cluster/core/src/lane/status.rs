@@ -20,6 +20,15 @@ pub struct LaneMetrics {
     pub channel_bytes: u64,
 }
 
+/// How much a lane has used of the ranges of numbers that can run out within a node's life.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct UsedNumbers {
+    /// The range lasts as long as the data directory.
+    pub segments_percent: u32,
+    /// The range lasts as long as the process.
+    pub local_versions_percent: u32,
+}
+
 /// The users of a lane's memory. Caches and batches can share a buffer, which then counts for each.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct LaneMemory {
@@ -81,6 +90,15 @@ impl<M: Machine, T: Copy> Lane<M, T> {
     }
 
     /// Takes time per shard, but not per queue or message.
+    #[must_use]
+    pub fn used_numbers(&self) -> UsedNumbers {
+        let local = self.shards.rows[super::LOCAL_ROWS].machine().version();
+        UsedNumbers {
+            segments_percent: self.shards.store.log.status().used_numbers_percent,
+            local_versions_percent: local.used_local_percent(),
+        }
+    }
+
     #[must_use]
     pub fn memory(&self) -> LaneMemory {
         let log = self.shards.store.log.status();

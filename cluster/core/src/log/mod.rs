@@ -48,6 +48,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
+use crate::age::Age;
 use crate::ids::{BodyLocation, Index, Instant, ShardId, Term};
 use crate::log::bodies::BodyStore;
 use crate::log::checkpoint_file::{Header, Writer};
@@ -93,6 +94,7 @@ pub struct Options {
     /// A shard with a small checkpoint gets the next one after this many bytes of log. Larger
     /// checkpoints are further apart.
     pub checkpoint_bytes: u64,
+    pub age: Age,
 }
 
 impl Options {
@@ -106,6 +108,7 @@ impl Options {
             recent_bytes: 64 << 20,
             read_cache_bytes: 32 << 20,
             checkpoint_bytes: 64 << 20,
+            age: Age::default(),
         }
     }
 }

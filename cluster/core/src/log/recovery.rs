@@ -113,7 +113,7 @@ impl Recovery {
         let last = |numbers: &BTreeMap<u32, u64>, named: fn(&Header) -> u32| {
             let files = numbers.keys().next_back().copied();
             let named = checkpoints.iter().map(|(header, _)| named(header)).max();
-            files.max(named).unwrap_or(0)
+            files.max(named).unwrap_or(options.age.segments)
         };
         let main_last = last(&main, |header| header.begun.number());
         let compacted_last = last(&compacted, |header| header.compacted);
@@ -124,6 +124,8 @@ impl Recovery {
             last: BTreeMap::new(),
             cursor: Cursor::start(),
         };
+        let log = &mut recovery.log;
+        log.checkpoints.saw_number(log.options.age.checkpoints);
         for (header, file_bytes) in checkpoints {
             recovery.log.checkpoints.found(&header, file_bytes);
             recovery.log.floors.insert(header.shard, header.floor);
@@ -383,7 +385,7 @@ impl Recovery {
         {
             return Ok(Read::Nothing);
         }
-        let last = self.last.entry(shard).or_default();
+        let last = self.last.entry(shard).or_insert(self.log.options.age.index);
         if index.0 > last.0 + 1 {
             let cause = format!("entry {index} of shard {shard} follows entry {last}");
             let file = FileName::Segment(at.segment);

@@ -92,7 +92,13 @@ pub(super) fn first_claim(incarnation: Incarnation) -> Incarnation {
 impl<M: Machine> LocalClient<M> {
     /// Prepares a new claim. Effects that the leader sent for the previous claim are then ignored.
     pub(super) fn restart_claim(&mut self) {
-        let last = self.incarnation.0 | ((1 << CLAIMS_BITS) - 1);
+        // A logged shard's origin has spare bits above the count. See `lane::recovery::origin`.
+        let bits = if self.shard.is_unlogged() {
+            CLAIMS_BITS
+        } else {
+            2 * CLAIMS_BITS
+        };
+        let last = self.incarnation.0 | ((1 << bits) - 1);
         self.incarnation = Incarnation((self.incarnation.0 + 1).min(last));
         self.claimed = None;
     }
@@ -203,14 +209,15 @@ mod tests {
 
     #[test]
     fn claims_of_a_later_process_have_larger_incarnations() {
-        let mut client = LocalClient::<Rows>::new(ShardId(1), first_claim(Incarnation(3)));
-        for _ in 0..3 {
+        let origin = |process: u64, random: u64| first_claim(Incarnation(process << 16 | random));
+        let mut client = LocalClient::<Rows>::new(ShardId(1), origin(3, 0x7fff));
+        for _ in 0..100_000 {
             let before = client.incarnation;
             client.restart_claim();
             assert!(client.incarnation > before);
         }
-        client.incarnation = Incarnation(first_claim(Incarnation(4)).0 - 1);
+        client.incarnation = Incarnation(origin(4, 0).0 - 1);
         client.restart_claim();
-        assert!(client.incarnation < first_claim(Incarnation(4)));
+        assert!(client.incarnation < origin(4, 0));
     }
 }

@@ -72,6 +72,11 @@ impl<M: Machine> State<M> {
         }
     }
 
+    /// The same state, if it follows this entry.
+    pub(crate) fn after(self, applied: (Index, Term)) -> Self {
+        Self { applied, ..self }
+    }
+
     /// Loads a checkpoint's header. The machine loads its own chunks separately.
     pub(crate) fn restore(&mut self, head: Head) {
         self.origins = head.origins;

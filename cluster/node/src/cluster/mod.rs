@@ -266,7 +266,7 @@ where
         dir: options.dir.clone(),
         cause,
     };
-    let is_new = handle.is_first() && handle.shared().local.incarnation == 1;
+    let is_new = handle.is_first() && handle.shared().local.is_first_start;
     let keys = if is_new && files.node()?.is_none() {
         files.bootstrap_as(handle.cluster(), handle.now().wall)?
     } else {

@@ -16,6 +16,7 @@ mod window;
 use std::collections::VecDeque;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind};
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -285,11 +286,14 @@ impl Files {
         Ok(buffer)
     }
 
-    /// The kernel's read-ahead would bypass the scheduler, and the log knows better what it needs.
-    /// Recovery reads sequentially, and so does without this.
-    fn disable_read_ahead(&self, name: FileName) {
+    /// Turns off the kernel's read-ahead, which would bypass the scheduler, and starts to read
+    /// `wanted`. Recovery reads sequentially, and so does not call this.
+    fn advise(&self, name: FileName, wanted: Option<Range<u64>>) {
         if let Ok(file) = self.file(name) {
             warren_platform::disable_read_ahead(&file);
+            if let Some(range) = wanted {
+                warren_platform::start_read(&file, range.start, range.end - range.start);
+            }
         }
     }
 

@@ -93,7 +93,7 @@ where
     T: Copy + Send + 'static,
 {
     let clock = Clock::start();
-    let local = Local::open(&options.dir, options.shards, LANES)?;
+    let local = Local::open_after(options.age.starts, &options.dir, options.shards, LANES)?;
     let dir = local::log::dir(&options.dir);
     let io = |action| {
         let path = dir.clone();
@@ -149,6 +149,7 @@ fn lane_options(options: &Options, local: &Local) -> Result<lane::Options, Error
         read_cache_bytes: options.read_cache_bytes,
         pending_bytes_limit: options.pending_bytes_limit,
         confirms_before_sync: options.confirms_before_sync,
+        age: options.age,
         ..lane::Options::new(identity.node, incarnation, identity.shards)
     })
 }

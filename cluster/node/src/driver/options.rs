@@ -2,6 +2,8 @@
 
 use std::path::PathBuf;
 
+use warren_cluster_core::age::Age;
+
 /// The default of [`Options::pending_bytes_limit`].
 pub const PENDING_BYTES_LIMIT: usize = 256 << 20;
 
@@ -28,6 +30,7 @@ pub struct Options {
     pub confirms_before_sync: bool,
     /// `warren.cluster.transfer_rate`: the bytes per second at which this node fetches replicas.
     pub transfer_bytes_per_second: u64,
+    pub age: Age,
 }
 
 impl Options {
@@ -44,6 +47,7 @@ impl Options {
             pending_bytes_limit: PENDING_BYTES_LIMIT,
             confirms_before_sync: false,
             transfer_bytes_per_second: 64 << 20,
+            age: Age::default(),
         }
     }
 }

@@ -68,6 +68,8 @@ pub(crate) struct Shared<M: Machine, T> {
     /// [`Lane::definitions_valid_until`] in microseconds. It is updated after the sink has received
     /// the definitions.
     definitions_valid_until: AtomicU64,
+    /// When the lease was last known to be valid, in microseconds. A revoked lease has no end time.
+    definitions_valid_at: AtomicU64,
     /// [`Lane::disk_wait_millis`] at the last step.
     pub(crate) disk_wait_millis: AtomicU64,
     /// The fields of [`Lane::propagated`].
@@ -186,6 +188,7 @@ where
             quit: AtomicBool::new(false),
             is_loaded: AtomicBool::new(false),
             definitions_valid_until: AtomicU64::new(0),
+            definitions_valid_at: AtomicU64::new(0),
             disk_wait_millis: AtomicU64::new(0),
             propagated: Default::default(),
             wall_ahead: AtomicI64::new(0),
@@ -394,8 +397,8 @@ where
     }
 
     pub(crate) fn behind_millis(&self) -> u64 {
-        let until = self.definitions_valid_until();
-        self.clock.awake().0.saturating_sub(until.0) / 1000
+        let since = Instant(self.definitions_valid_at.load(Ordering::Relaxed));
+        u64::from(self.is_behind()) * self.clock.mono().micros_since(since) / 1000
     }
 
     pub(crate) fn paused_since(&self) -> Option<Instant> {
@@ -494,6 +497,10 @@ where
         let definitions_valid_until = driver.lane.definitions_valid_until().0;
         self.definitions_valid_until
             .store(definitions_valid_until, Ordering::Release);
+        if now.mono.0 < definitions_valid_until {
+            self.definitions_valid_at
+                .store(now.mono.0, Ordering::Relaxed);
+        }
         self.wall_ahead.store(wall_ahead(now), Ordering::Release);
         let paused_after = driver.lane.paused_after().0;
         self.paused_after.store(paused_after, Ordering::Release);

@@ -195,11 +195,22 @@ pub(crate) struct Local {
     pub(crate) identity: Identity,
     /// Increases with every start.
     pub(crate) incarnation: u64,
+    pub(crate) is_first_start: bool,
 }
 
 impl Local {
-    /// Opens or creates the data directory, and locks it.
+    #[cfg(test)]
     pub(crate) fn open(dir: &Path, shards: u32, lanes: u16) -> Result<Self, Error> {
+        Self::open_after(0, dir, shards, lanes)
+    }
+
+    /// Opens or creates the data directory, and locks it. A new one counts as having had `starts`.
+    pub(crate) fn open_after(
+        starts: u64,
+        dir: &Path,
+        shards: u32,
+        lanes: u16,
+    ) -> Result<Self, Error> {
         make(dir)?;
         let lock = take(dir)?;
         quarantine::check(dir)?;
@@ -212,7 +223,10 @@ impl Local {
         }
         let before = match read_record(dir, &store)? {
             Some(record) => record,
-            None => founder(shards, lanes)?,
+            None => Record {
+                starts,
+                ..founder(shards, lanes)?
+            },
         };
         check(dir, before.identity, lanes)?;
         if !log::exists(dir)? {
@@ -230,6 +244,7 @@ impl Local {
             store,
             identity: record.identity,
             incarnation: record.starts,
+            is_first_start: before.starts == starts,
         })
     }
 

@@ -9,6 +9,7 @@ use warren_protocol::{FieldTable, Properties, Table};
 
 use super::world::{HOME, World, publish_flagged, publish_frames, short};
 use crate::amqp091::Session;
+use crate::client::Handler as _;
 use crate::definitions::Owner;
 use crate::dispatch::reply_address::parse_address;
 use crate::endpoint::event::Event;
@@ -577,4 +578,16 @@ fn an_ack_under_a_shared_limit_leaves_the_backlog_in_place_and_in_order() {
         let next = delivered("t", tag + 1, false, "q1", &tag.to_string());
         assert_eq!(world.said(client), [next]);
     }
+}
+
+#[test]
+fn connection_is_closed_before_the_numbers_of_its_consumers_wrap() {
+    let mut world = World::new();
+    let client = world.connect();
+    let endpoint = &mut world.typed::<Session>(client).client_mut().endpoint;
+    endpoint.holders.skip_numbers(u32::MAX - (1 << 24));
+    world.send(client, 1, consume("q1", "t", false));
+    world.wait_ms(1);
+    let said = world.said(client).join("\n");
+    assert!(said.contains("connection.close(reply_code=320"), "{said}");
 }

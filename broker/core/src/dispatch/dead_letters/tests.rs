@@ -328,3 +328,18 @@ fn native_part_survives_deaths_and_delays() {
         assert_eq!((parts.native, parts.body), (native, body));
     }
 }
+
+#[test]
+fn numbers_of_an_unlogged_shard_rise_beyond_32_bits_and_across_a_restart() {
+    use super::{incarnation_to_skip, unlogged_number};
+
+    for count in [1, (1 << 32) - 1, 1 << 32, 1 << 49] {
+        assert!(unlogged_number(7, count) < unlogged_number(7, count + 1));
+        // The node may not have noticed the last billion.
+        let next = incarnation_to_skip(7, count.saturating_sub(1 << 30)) + 1;
+        assert!(
+            unlogged_number(7, count) < unlogged_number(next, 1),
+            "{count}"
+        );
+    }
+}

@@ -126,7 +126,7 @@ impl Consumers {
         if self.getters.len() >= GETTERS_MAX {
             self.drop_idle_getters(endpoint, cx.work);
         }
-        let number = endpoint.holders.issue();
+        let number = endpoint.issue_holder();
         endpoint
             .holders
             .insert(self.holder_state(number, queue, Subscription::default()));

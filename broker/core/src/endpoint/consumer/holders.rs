@@ -116,8 +116,19 @@ pub(crate) struct HolderTable {
 impl HolderTable {
     /// The number for a new holder, from 1.
     pub(crate) fn issue(&mut self) -> u32 {
-        self.last_number += 1;
+        self.last_number = self.last_number.saturating_add(1);
         self.last_number
+    }
+
+    /// Whether the connection must end, because numbers are never reused. The remaining ones last
+    /// until it is closed.
+    pub(crate) fn are_numbers_used_up(&self) -> bool {
+        self.last_number >= u32::MAX - (1 << 24)
+    }
+
+    #[cfg(test)]
+    pub(crate) fn skip_numbers(&mut self, count: u32) {
+        self.last_number += count;
     }
 
     /// Adds a holder with a number just issued.

@@ -9,8 +9,8 @@ pub(crate) mod settle;
 pub(crate) mod stream;
 pub(crate) mod unacked;
 
-use warren_cluster_core::ids::ShardId;
-use warren_protocol::ShortString;
+use warren_cluster_core::ids::{Instant, ShardId};
+use warren_protocol::{ReplyCode, ShortString};
 
 use self::deliver::HeldDeliveries;
 use self::holders::HolderState;
@@ -22,6 +22,7 @@ use super::counters::{Counts, TypedQueue};
 use super::permissions::FoundQueue;
 use super::spans::OpenSpans;
 use crate::dispatch::work::Work;
+use crate::exception::Exception;
 use crate::ids::{Holder, QueueId, Token};
 use crate::shard::input::{Attach, Input};
 
@@ -96,7 +97,7 @@ impl Consumers {
         if subscription.has_link_credit {
             window.messages = 0;
         }
-        let (number, token) = (endpoint.holders.issue(), endpoint.token(self.channel));
+        let (number, token) = (endpoint.issue_holder(), endpoint.token(self.channel));
         let mut state = self.holder_state(number, queue, subscription);
         state.window = window.messages;
         let attach = Attach {
@@ -182,6 +183,23 @@ impl Consumers {
 }
 
 impl Endpoint {
+    fn issue_holder(&mut self) -> u32 {
+        if self.holders.are_numbers_used_up() {
+            self.flow.check_by(Instant(0));
+        }
+        self.holders.issue()
+    }
+
+    /// # Errors
+    /// Fails if the connection has had so many consumers that it must end.
+    pub(crate) fn check_holder_numbers(&self) -> Result<(), Exception> {
+        if self.holders.are_numbers_used_up() {
+            let text = "this connection has started four billion consumers; connect again";
+            return Err(Exception::new(ReplyCode::ConnectionForced, text));
+        }
+        Ok(())
+    }
+
     /// A holder of this session.
     pub(crate) fn holder(&self, number: u32) -> Holder {
         Holder {

@@ -100,7 +100,7 @@ impl Consumers {
         endpoint: &mut Endpoint,
         work: &mut Work,
     ) -> (u32, Token) {
-        let number = endpoint.holders.issue();
+        let number = endpoint.issue_holder();
         let token = endpoint.token(self.channel);
         let subscription = Subscription {
             tag: short(tag),
@@ -123,7 +123,7 @@ impl Consumers {
         endpoint: &mut Endpoint,
         cx: &mut StepContext<'_, '_>,
     ) -> (u32, Token) {
-        let number = endpoint.holders.issue();
+        let number = endpoint.issue_holder();
         let (seek, attach) = (endpoint.token(self.channel), endpoint.token(self.channel));
         let StreamSubscription {
             start,

@@ -81,6 +81,10 @@ impl Outbox {
         self.len
     }
 
+    pub(in crate::shard) fn last_number(&self) -> u64 {
+        self.last
+    }
+
     /// The size of the dead letters in a checkpoint.
     pub(in crate::shard) fn bytes(&self) -> u64 {
         self.bytes

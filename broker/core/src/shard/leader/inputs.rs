@@ -257,12 +257,13 @@ impl Shard {
         self.request_upgrade(config.cluster_version, context);
         // This also turns on the shard's length checks if it is the first queue that can refuse.
         let options = self.slots.options(&config.options);
+        let skipped = self.options.skipped_ids_of(options.as_deref());
         self.leader.pending.begin_create(queue, options);
         let create = Create {
             queue,
             auto_delete: config.auto_delete,
             reserved: MessageId(if self.options.logged {
-                RESERVE_AHEAD
+                skipped + RESERVE_AHEAD
             } else {
                 0
             }),
@@ -448,7 +449,10 @@ impl Shard {
 
     /// A queue that has never had a message has no settles to log.
     fn note_ended_holder(&mut self, queue: QueueId) {
-        self.leader.holder_ended |= self.slots.get(queue).is_some_and(|it| it.queue.next > 1);
+        self.leader.holder_ended |= self
+            .slots
+            .get(queue)
+            .is_some_and(|it| self.options.published(&it.queue) > 0);
     }
 
     fn session_gone(&mut self, session: SessionId, context: &mut Context<'_, Effect>) {

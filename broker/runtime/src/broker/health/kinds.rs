@@ -187,6 +187,8 @@ kinds! {
         "Authentication provider is unavailable"
         "Check the provider, its address and its CA. `warren auth explain` tries a login.";
     DiskFilling "disk-filling" Upkeep Attention Node "Disk is filling up" FREE_SPACE;
+    NumbersLow "numbers-low" Upkeep Attention Node "Node is running out of numbers"
+        "Raise `warren.storage.segment_size`, or replace the node.";
     StatisticsMissing "statistics-missing" Upkeep Attention Node "Node reports no statistics"
         "Finish the rolling upgrade, or check the node's load and its log.";
     BackupStorage "backup-storage" Upkeep Attention Backup "Backup storage cannot be used"

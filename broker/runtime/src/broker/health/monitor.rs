@@ -235,6 +235,7 @@ impl Broker {
             .and_then(|it| it.channel_limit.as_ref());
         let (symptoms, collected) = lock(&self.health.symptoms).clone();
         let now = self.lane().now().mono;
+        let used = self.lane().inspect(|lane| lane.used_numbers());
         let wait = self.lane().inspect(|lane| lane.longest_wait(now));
         NodeReport {
             is_complete: true,
@@ -252,6 +253,8 @@ impl Broker {
             is_behind: self.lane().is_behind(),
             behind_ms: self.lane().behind_millis(),
             clock_skew_ms: self.lane().clock_skew_millis(),
+            used_segment_numbers_percent: used.segments_percent,
+            used_local_versions_percent: used.local_versions_percent,
             disk_wait_ms: self.lane().disk_wait_millis(),
             stalled_publish: wait.and_then(super::waits::StalledPublish::of),
             hears: cluster.running().iter().map(|it| it.0).collect(),

@@ -27,6 +27,8 @@ pub(super) struct NodeReport {
     pub(super) behind_ms: u64,
     /// How far its clock is ahead of the others, if that bars it from leading.
     pub(super) clock_skew_ms: Option<i64>,
+    pub(super) used_segment_numbers_percent: u32,
+    pub(super) used_local_versions_percent: u32,
     /// For how long its disk has been busy with one write.
     pub(super) disk_wait_ms: u64,
     pub(super) stalled_publish: Option<super::waits::StalledPublish>,

@@ -14,6 +14,8 @@ use crate::broker::backup_state::overdue_hours;
 const MINUTE_MS: u64 = 60_000;
 /// A disk is filling up if it would be full within this time.
 const FILLING_MINUTES: u64 = 60;
+/// A node is reported once it has used this much of a range of numbers.
+const USED_NUMBERS_PERCENT: u32 = 90;
 /// A cluster that has just started is about to create its backup.
 const BACKUP_UPTIME_MS: u64 = 2 * MINUTE_MS;
 /// An overloaded node responds with old symptoms, which do not show that its queues are healthy.
@@ -33,6 +35,7 @@ pub(super) fn assess(assessor: &mut Assessor<'_>) {
                 let cause = format!("Logins may fail: {}.", report.auth_problems.join("; "));
                 assessor.add_of_node(Kind::AuthProviderDown, id, cause);
             }
+            add_used_numbers(assessor, id, report);
             if let Some(millis) = report.clock_skew_ms {
                 let cause = format!(
                     "The clock is {} ms {} the other nodes, so the node leads no shards.",
@@ -70,6 +73,25 @@ fn add_disk(assessor: &mut Assessor<'_>, id: NodeId, report: &Report) {
     if let Some(disk) = report.disk.filter(|it| it.is_slow) {
         let cause = format!("The disk needs {} ms per sync.", disk.sync_micros / 1000);
         assessor.add_of_node(Kind::DiskSlow, id, cause);
+    }
+}
+
+fn add_used_numbers(assessor: &mut Assessor<'_>, id: NodeId, report: &NodeReport) {
+    let (segments, versions) = (
+        report.used_segment_numbers_percent,
+        report.used_local_versions_percent,
+    );
+    if segments >= USED_NUMBERS_PERCENT {
+        let cause = format!(
+            "The log has used {segments} % of its segment numbers. At 100 %, the disk counts as full."
+        );
+        assessor.add_of_node(Kind::NumbersLow, id, cause);
+    } else if versions >= USED_NUMBERS_PERCENT {
+        let cause = format!(
+            "The process has used {versions} % of its numbers for exclusive queues and their \
+             bindings. At 100 %, it refuses new ones."
+        );
+        assessor.add_of_node(Kind::NumbersLow, id, cause).remedy = "Restart the node.".into();
     }
 }
 

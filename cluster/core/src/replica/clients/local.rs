@@ -19,7 +19,7 @@ use crate::rows::Version;
 const LISTS_PER_WINDOW: usize = 4;
 
 pub(crate) struct LocalClient<M: Machine> {
-    shard: ShardId,
+    pub(in crate::replica) shard: ShardId,
     pub(in crate::replica) sessions: M::Client,
     /// The leader to which the current claim was sent.
     pub(in crate::replica) claimed: Option<(Term, NodeId)>,

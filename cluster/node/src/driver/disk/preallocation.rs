@@ -1,7 +1,8 @@
 //! Gives a new log file its full size before the log writes to it (decision 0005).
 //!
 //! A file that is filled with zeros has the fastest syncs, because they change no metadata. But the
-//! zeros take as much disk bandwidth as the log, which only pays off while the writes are small.
+//! zeros take as much disk bandwidth as the log, which only pays off while the writes are small,
+//! and the disk has bandwidth to spare.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
@@ -19,6 +20,10 @@ const PAUSE_MAX: Duration = Duration::from_micros(500);
 /// The write size from which files are no longer filled with zeros. Writing this many zeros takes
 /// about as long as a commit of the file system's journal.
 const LARGE_WRITE_BYTES: u64 = 128 << 10;
+/// Zeroing also ends if the log writes one byte in the time of this many zeros. That is checked
+/// from `SAMPLE_BYTES` on.
+const ZEROS_PER_LOG_BYTE: u64 = 4;
+const SAMPLE_BYTES: u64 = 2 << 20;
 /// The approximate number of writes that the moving average covers.
 const AVERAGED_WRITES: u64 = 16;
 
@@ -26,6 +31,7 @@ const AVERAGED_WRITES: u64 = 16;
 pub(crate) struct Preallocator {
     /// The moving average of the bytes per sync. A lost update does no harm.
     write_bytes: AtomicU64,
+    total_bytes: AtomicU64,
 }
 
 impl Preallocator {
@@ -33,6 +39,14 @@ impl Preallocator {
         let average = self.write_bytes.load(Ordering::Relaxed);
         let average = (average * (AVERAGED_WRITES - 1) + bytes) / AVERAGED_WRITES;
         self.write_bytes.store(average, Ordering::Relaxed);
+        self.total_bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    /// Whether the log has needed much of the disk while `zeros` were written. `before` is the
+    /// earlier value of `total_bytes`.
+    fn is_log_busy(&self, before: u64, zeros: u64) -> bool {
+        let written = self.total_bytes.load(Ordering::Relaxed) - before;
+        zeros >= SAMPLE_BYTES && written * ZEROS_PER_LOG_BYTE > zeros
     }
 
     fn has_large_writes(&self) -> bool {
@@ -52,9 +66,10 @@ impl Preallocator {
         }
         let (zeros, direct) = (BlockBuffer::new()?, warren_platform::open_direct(path));
         let (mut offset, mut can_allocate) = (0, true);
+        let before = self.total_bytes.load(Ordering::Relaxed);
         while offset < bytes {
             // This is checked for each chunk, because a burst may begin while a file is filled.
-            if can_allocate && self.has_large_writes() {
+            if can_allocate && (self.has_large_writes() || self.is_log_busy(before, offset)) {
                 match warren_platform::allocate(file, offset, bytes - offset) {
                     Err(error) if error.kind() == ErrorKind::Unsupported => can_allocate = false,
                     Err(error) if error.kind() == ErrorKind::Interrupted => continue,
@@ -98,6 +113,14 @@ mod tests {
 
     use super::*;
     use crate::testing::TempDir;
+
+    #[test]
+    fn log_is_busy_if_it_writes_a_quarter_as_fast_as_the_zeros() {
+        let preallocator = Preallocator::default();
+        preallocator.record_write(SAMPLE_BYTES);
+        let are_busy = [0, 3, 4].map(|it| preallocator.is_log_busy(0, it * SAMPLE_BYTES));
+        assert_eq!(are_busy, [false, true, false]);
+    }
 
     #[test]
     fn a_file_reads_as_zeros_and_has_its_space_after_writes_of_any_size() {

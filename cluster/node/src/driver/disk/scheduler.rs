@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
+use std::ops::Range;
 use std::sync::Mutex;
 use std::thread::Thread;
 use std::time::Instant;
@@ -17,6 +18,12 @@ use super::window::{REQUEST_BYTES, Window};
 use super::{Complete, Files, disk_error};
 use crate::util::sync::lock;
 
+/// A small read fetches whole blocks of this size into the page cache. A cloud disk charges no more
+/// for that, and the neighbouring messages often belong to other returning consumers.
+const BLOCK_BYTES: u64 = 32 << 10;
+/// A read of this size probably belongs to a sequence.
+const SEQUENTIAL_BYTES: usize = 512 << 10;
+
 #[derive(Debug, Default)]
 pub(super) struct Scheduler(Mutex<State>);
 
@@ -27,6 +34,9 @@ struct State {
     reads: BTreeMap<Token, Read>,
     /// The reads that have parts left to request.
     turns: VecDeque<Token>,
+    /// The range after the last large read. It is read until the log asks for something, which
+    /// keeps the disk busy while a consumer of a backlog handles that read.
+    prefetch: Option<(FileName, Range<u64>)>,
     running: usize,
     awake: usize,
     parked: Vec<Thread>,
@@ -48,19 +58,26 @@ struct Read {
 }
 
 struct Request {
-    token: Token,
     file: FileName,
     offset: u64,
     len: usize,
-    /// The start within the read and the buffer, unless the request is the whole read.
-    part: Option<(usize, BytesMut)>,
+    purpose: Purpose,
+}
+
+enum Purpose {
+    Whole(Token),
+    /// The start within the read, and the buffer.
+    Part(Token, usize, BytesMut),
+    /// The bytes are read only so that the page cache has them.
+    Prefetch,
 }
 
 impl State {
     /// A parked thread that should be woken.
     fn take_thread(&mut self) -> Option<Thread> {
         let is_useful = self.awake == 0 || !self.window.reads_are_cached();
-        if self.turns.is_empty() || self.running >= self.window.reads() || !is_useful {
+        let has_work = !self.turns.is_empty() || self.prefetch.is_some();
+        if !has_work || self.running >= self.window.reads() || !is_useful {
             return None;
         }
         let thread = self.parked.pop()?;
@@ -69,38 +86,58 @@ impl State {
     }
 
     fn next_request(&mut self) -> Option<Request> {
-        let token = self
-            .turns
-            .pop_front_if(|_| self.running < self.window.reads())?;
+        if self.running >= self.window.reads() {
+            return None;
+        }
+        let request = self.next_part().or_else(|| self.next_prefetch())?;
+        self.running += 1;
+        Some(request)
+    }
+
+    fn next_part(&mut self) -> Option<Request> {
+        let token = self.turns.pop_front()?;
         let read = self.reads.get_mut(&token)?;
         let (file, start) = (read.file, read.requested);
         let offset = read.offset + start as u64;
-        self.running += 1;
         if start == 0 && (read.len <= REQUEST_BYTES || self.window.reads_are_cached()) {
-            let (len, part) = (read.len, None);
+            let (len, purpose) = (read.len, Purpose::Whole(token));
             self.reads.remove(&token);
             return Some(Request {
-                token,
                 file,
                 offset,
                 len,
-                part,
+                purpose,
             });
         }
         if start == 0 {
             read.rest = BytesMut::zeroed(read.len);
         }
         let len = read.rest.len().min(REQUEST_BYTES);
-        let part = Some((start, read.rest.split_to(len)));
+        let purpose = Purpose::Part(token, start, read.rest.split_to(len));
         (read.requested, read.running) = (start + len, read.running + 1);
-        self.turns
-            .extend((read.requested < read.len).then_some(token));
+        if read.requested < read.len {
+            self.turns.push_back(token);
+        } else if read.len >= SEQUENTIAL_BYTES && self.turns.is_empty() {
+            let end = offset + len as u64;
+            self.prefetch = Some((file, end..end + SEQUENTIAL_BYTES as u64));
+        }
         Some(Request {
-            token,
             file,
             offset,
             len,
-            part,
+            purpose,
+        })
+    }
+
+    fn next_prefetch(&mut self) -> Option<Request> {
+        let (file, range) = self.prefetch.take()?;
+        let rest = range.start + REQUEST_BYTES as u64..range.end;
+        self.prefetch = (!rest.is_empty()).then_some((file, rest));
+        Some(Request {
+            file,
+            offset: range.start,
+            len: REQUEST_BYTES,
+            purpose: Purpose::Prefetch,
         })
     }
 
@@ -153,6 +190,7 @@ impl Scheduler {
         let mut state = lock(&self.0);
         state.reads.insert(token, read);
         state.turns.push_back(token);
+        state.prefetch = None;
         if woken.is_none() {
             *woken = state.take_thread();
         }
@@ -214,29 +252,37 @@ impl Scheduler {
 
     fn perform(&self, request: Request, files: &Files) -> Option<Completion> {
         let Request {
-            token,
             file,
             offset,
             len,
-            part,
+            purpose,
         } = request;
-        files.disable_read_ahead(file);
         let began = Instant::now();
-        let (mut state, result) = match part {
-            None => {
+        let blocks =
+            offset - offset % BLOCK_BYTES..(offset + len as u64).next_multiple_of(BLOCK_BYTES);
+        let is_small = matches!(purpose, Purpose::Whole(_)) && len < REQUEST_BYTES;
+        files.advise(file, is_small.then_some(blocks));
+        let (mut state, result) = match purpose {
+            Purpose::Whole(token) => {
                 let bytes = files.read_up_to(file, offset, len);
-                (lock(&self.0), Some(bytes))
+                (lock(&self.0), Some((token, bytes)))
             }
-            Some((start, buffer)) => {
+            Purpose::Part(token, start, buffer) => {
                 let part = files.read_part(file, offset, buffer);
                 let mut state = lock(&self.0);
                 let result = state.finish_part(token, start, part);
-                (state, result)
+                (state, result.map(|it| (token, it)))
+            }
+            Purpose::Prefetch => {
+                // A read that needs these bytes reports the error.
+                let _ = files.read_up_to(file, offset, len);
+                (lock(&self.0), None)
             }
         };
         state.running -= 1;
         state.window.record_read(len, began.elapsed());
-        let result = result?.map(Data::Bytes).map_err(|error| disk_error(&error));
+        let (token, result) = result?;
+        let result = result.map(Data::Bytes).map_err(|error| disk_error(&error));
         // A completion can run a step of the lane, during which the disk should not be idle.
         let helper = state.take_thread();
         drop(state);
@@ -258,8 +304,24 @@ mod tests {
             scheduler.read(Token(token), (file, 0, len), &mut None);
         }
         let mut state = lock(&scheduler.0);
-        let requests = std::iter::from_fn(|| state.next_request()).map(|it| (it.token.0, it.len));
-        let large = (1, REQUEST_BYTES);
-        assert_eq!(Vec::from_iter(requests), [large, (2, 100), large, large]);
+        let requests = std::iter::from_fn(|| state.next_request()).map(|it| it.len);
+        let large = REQUEST_BYTES;
+        assert_eq!(Vec::from_iter(requests), [large, 100, large, large]);
+    }
+
+    #[test]
+    fn idle_disk_prefetches_after_a_large_read_until_the_next_read_arrives() {
+        let (scheduler, file) = (Scheduler::default(), FileName::Segment(SegmentId(1)));
+        let next = || {
+            let mut state = lock(&scheduler.0);
+            state.running = 0;
+            state
+                .next_request()
+                .map(|it| it.offset / REQUEST_BYTES as u64)
+        };
+        scheduler.read(Token(1), (file, 0, SEQUENTIAL_BYTES), &mut None);
+        assert!((0..6).all(|it| next() == Some(it)));
+        scheduler.read(Token(2), (file, 0, 100), &mut None);
+        assert_eq!([next(), next()], [Some(0), None]);
     }
 }

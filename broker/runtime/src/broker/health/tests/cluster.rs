@@ -399,3 +399,25 @@ fn skewed_clock_is_reported_with_its_direction() {
     assert_eq!(kinds(findings), "clock-skewed=n2");
     assert!(findings[0].cause.contains("900 ms behind"));
 }
+
+#[test]
+fn leader_whose_report_is_late_causes_no_outage_while_its_peers_hear_it() {
+    let mut world = World::new();
+    for node in [2, 3] {
+        world.replicas.insert(NodeId(node), Err(String::new()));
+    }
+    peers(&mut world, 1).reached = (2..=3).map(NodeId).collect();
+    world.after(0);
+    assert_eq!(states(&world.after(GRACE_MS)), "degraded degraded degraded");
+}
+
+#[test]
+fn node_that_runs_out_of_numbers_is_reported_with_its_remedy() {
+    let mut world = World::new();
+    world.node(1).used_local_versions_percent = 89;
+    world.node(2).used_local_versions_percent = 90;
+    world.node(3).used_segment_numbers_percent = 95;
+    let findings = &world.after(0).findings;
+    assert_eq!(kinds(findings), "numbers-low=n2 numbers-low=n3");
+    assert!(findings[0].remedy.starts_with("Restart") && findings[1].remedy.starts_with("Raise"));
+}
