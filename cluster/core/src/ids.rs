@@ -52,11 +52,17 @@ id!(
 impl Term {
     const ELECTION_BITS: u32 = 20;
 
-    /// The upper bits of the term. A forced recovery starts a later epoch, so a node that sees one
-    /// knows that the shard may have lost committed entries.
+    /// The upper bits of the term. A forced recovery skips epochs, whereas a million elections only
+    /// lead to the next one.
     #[must_use]
     pub fn epoch(self) -> u64 {
         self.0 >> Self::ELECTION_BITS
+    }
+
+    /// Whether the shard was recovered by force since that term, and so may have lost committed
+    /// entries.
+    pub(crate) fn is_recovered_since(self, earlier: Self) -> bool {
+        self.epoch() > earlier.epoch() + 1
     }
 
     /// The term of a forced recovery. It is derived from the time, because the lost replicas may
@@ -64,7 +70,7 @@ impl Term {
     pub(crate) fn after_recovery(self, now: Time) -> Self {
         let seconds = (now.0 / 1000).min(u64::from(u32::MAX));
         // Elections among the lost replicas may have reached the next epoch.
-        Self(seconds.max(self.epoch() + 2) << Self::ELECTION_BITS)
+        Self(seconds.max(self.epoch() + 3) << Self::ELECTION_BITS)
     }
 }
 

@@ -29,8 +29,8 @@ pub(crate) struct LocalClient<M: Machine> {
     /// Identifies the current claim. Messages about earlier claims are ignored.
     pub(in crate::replica) incarnation: Incarnation,
     pub(in crate::replica) lease: NodeLease,
-    /// The [`Term::epoch`] in which the sessions received their deliveries.
-    epoch: u64,
+    /// The newest term in which the sessions may have received deliveries.
+    term: Term,
     /// Inputs that are still to be sent.
     pub(super) waiting: VecDeque<M::Input>,
     /// A scratch buffer for the inputs that one effect causes.
@@ -61,7 +61,7 @@ impl<M: Machine> LocalClient<M> {
             is_claim_deferred: false,
             incarnation,
             lease: NodeLease::default(),
-            epoch: 0,
+            term: Term(0),
             waiting: VecDeque::new(),
             reactions: Vec::new(),
             last: Seq(0),
@@ -180,8 +180,9 @@ impl<M: Machine> LocalClient<M> {
     /// Revokes the deliveries of this node's sessions if the shard was recovered since they were
     /// made. It must run before the claim, which would otherwise name other messages.
     pub(crate) fn revoke_lost_deliveries(&mut self, term: Term, effects: &mut Vec<M::Effect>) {
-        if term.epoch() > self.epoch {
-            self.epoch = term.epoch();
+        let before = self.term;
+        self.term = term.max(before);
+        if term.is_recovered_since(before) {
             effects.extend(self.sessions.revoke_deliveries());
         }
     }
