@@ -229,7 +229,7 @@ impl Extents {
             ops.push(read.issue(token()));
         }
         // Requests are served in their order of arrival, so that queues take turns. Those that can
-        // start together are sorted, so that neighbours share a read.
+        // start together are sorted, so that neighbours share a read. Read-ahead comes last.
         let mut budget = WANTS_PER_STEP;
         while budget > 0 && !self.wants.is_empty() && !self.is_busy() {
             let count = self
@@ -239,7 +239,7 @@ impl Extents {
                 .min(READS_MAX - self.reads.len());
             budget -= count;
             let mut wants: Vec<Want> = self.wants.drain(..count).collect();
-            wants.sort_unstable();
+            wants.sort_unstable_by_key(|it| (it.ahead, *it));
             wants.dedup();
             for want in wants {
                 let known = span(want.place, want.range.max(want.len));
@@ -706,6 +706,16 @@ mod tests {
             answer(&mut extents, &ops)
         };
         assert!(resumes.iter().map(|it| it.1).eq(1..=READS_MAX as u64));
+    }
+
+    #[test]
+    fn read_ahead_does_not_take_the_only_read_of_a_small_cache() {
+        let mut extents = Extents::new(16 << 10);
+        let (place, len) = bodies(10).nth(BODIES as usize).expect("endless");
+        extents.want(ShardId(1), 7, place, len);
+        extents.want_next(ShardId(1), 7, &mut bodies(10).take(1));
+        let (ops, _) = plan(&mut extents);
+        assert_eq!(answer(&mut extents, &ops), [(ShardId(1), 7)]);
     }
 
     #[test]

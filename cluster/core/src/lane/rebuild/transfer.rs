@@ -91,9 +91,12 @@ enum Download {
 }
 
 /// The requested bodies, and the results so far.
+#[derive(Default)]
 struct Request {
     wanted: Vec<BodyOf>,
     found: Vec<Option<Bytes>>,
+    /// The position of the body after which the log last read ahead.
+    read_ahead_at: Option<usize>,
 }
 
 impl Sending {
@@ -406,8 +409,12 @@ impl<M: Machine, T: Copy> Rebuild<'_, M, T> {
             }
             TransferKind::PullBodies(mut wanted) => {
                 wanted.truncate(BODIES_MAX);
-                let found = Vec::new();
-                sending.request = Some(Request { wanted, found });
+                // A slow disk can need longer than the receiver waits before it asks again.
+                let repeated = sending.request.take().filter(|it| it.wanted == wanted);
+                sending.request = Some(repeated.unwrap_or_else(|| Request {
+                    wanted,
+                    ..Request::default()
+                }));
                 self.send_requested_bodies(shard);
             }
             _ => {}
@@ -550,8 +557,11 @@ impl Request {
     }
 
     /// Lets the log read the following bodies of the request in parallel.
-    fn read_ahead<M: Machine>(&self, machine: &M, bodies: &mut dyn Bodies) {
-        let Some((first, later)) = self.wanted[self.found.len()..].split_first() else {
+    fn read_ahead<M: Machine>(&mut self, machine: &M, bodies: &mut dyn Bodies) {
+        let at = self.found.len();
+        // The lookup is repeated in every step until the body is in memory.
+        let is_new = self.read_ahead_at.replace(at) != Some(at);
+        let Some((first, later)) = self.wanted[at..].split_first().filter(|_| is_new) else {
             return;
         };
         let mut live = Vec::new();
