@@ -60,6 +60,8 @@ pub(super) struct References {
     pub(super) bytes: u64,
     /// The value of `count` when the shard's last checkpoint began.
     pub(super) checkpointed: u64,
+    /// The references that were added since then.
+    pub(super) added: u64,
 }
 
 /// One shard's view of the message store.
@@ -121,6 +123,7 @@ impl machine::Bodies for View<'_> {
             self.store.memory.retain(self.shard, key, id, place, len);
         } else {
             self.references.count += 1;
+            self.references.added += 1;
             self.references.bytes += u64::from(len);
             let shard = self.shard;
             self.store

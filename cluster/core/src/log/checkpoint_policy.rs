@@ -2,7 +2,7 @@
 //! applies, or to limit the log that a restart reads.
 //!
 //! Invariants:
-//! - Other shards' traffic causes a checkpoint only if that is worth [`GAIN_FACTOR`] times its
+//! - Other queues' traffic causes a checkpoint only if that is worth [`GAIN_FACTOR`] times its
 //!   size, unless disk space is short. A long backlog therefore costs them little.
 //! - The segments are examined only after one of them has changed its state.
 
@@ -62,7 +62,12 @@ impl Log {
         let has_much_log = |(shard, bytes): &(&ShardId, &u64)| {
             let previous = self.checkpoints.bytes(**shard);
             let interval = checkpoints::interval(self.options.checkpoint_bytes, previous);
-            self.may_checkpoint(**shard) && **bytes > interval
+            // A restart's time depends on the messages that it applies, more than on their size.
+            let references = self.references.get(shard);
+            let has_many = references.is_none_or(|it| it.added >= it.checkpointed);
+            self.may_checkpoint(**shard)
+                && **bytes > interval
+                && (has_many || **bytes > GAIN_FACTOR * previous)
         };
         self.appended.iter().find(has_much_log).map(|it| *it.0)
     }

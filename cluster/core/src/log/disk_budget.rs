@@ -263,7 +263,7 @@ impl Log {
 
     pub(super) fn note_checkpoint_references(&mut self, shard: ShardId) {
         let references = self.references.entry(shard).or_default();
-        references.checkpointed = references.count;
+        (references.checkpointed, references.added) = (references.count, 0);
     }
 
     /// The size of the shard's last checkpoint, corrected for the messages that it has gained or

@@ -169,7 +169,8 @@ impl Log {
             self.recycled
                 .set_demand(sealed, self.segments_between_checkpoints());
         }
-        let roomy = self.free_disk_bytes / ROOMY_SEGMENTS > u64::from(self.options.segment_bytes);
+        let usable = self.free_disk_bytes.saturating_sub(self.free_disk_limit);
+        let roomy = usable / ROOMY_SEGMENTS > u64::from(self.options.segment_bytes);
         self.recycled.set_conditions(roomy, self.main.is_ahead());
         while let Some(number) = self.recycled.surplus(now) {
             self.remove(FileName::Segment(SegmentId(number)), ops);

@@ -177,7 +177,9 @@ impl<M: Machine, T: Copy> Replica<M, T> {
         // again.
         self.newest_leader = self.newest_leader.max(leader);
         if leader != self.origin_target && leader.is_some() {
-            let terms = leader.zip(self.origin_target).map(|(new, old)| (new.0, old.0));
+            let terms = leader
+                .zip(self.origin_target)
+                .map(|(new, old)| (new.0, old.0));
             if terms.is_none_or(|(new, old)| new.is_recovered_since(old)) {
                 self.origin.shard_recovered();
             }

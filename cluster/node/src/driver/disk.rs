@@ -70,6 +70,8 @@ struct Open {
     files: VecDeque<(FileName, Arc<File>)>,
     /// The number of the newest segment that was created.
     newest: u32,
+    /// The number of files that were removed or renamed.
+    removals: u64,
 }
 
 impl Open {
@@ -204,16 +206,31 @@ impl Files {
     }
 
     fn file(&self, name: FileName) -> io::Result<Arc<File>> {
-        if let Some(file) = self.opened().find(name) {
-            return Ok(file);
-        }
+        let removals = {
+            let open = self.opened();
+            if let Some(file) = open.find(name) {
+                return Ok(file);
+            }
+            open.removals
+        };
         let mut options = OpenOptions::new();
         let made = matches!(name, FileName::CheckpointPart { .. });
         options.read(true).write(true).create(made).truncate(false);
         let file = retry_temporary(name, || options.open(self.path(name)))?;
         let file = Arc::new(file);
-        self.opened().keep(name, Arc::clone(&file));
+        let mut open = self.opened();
+        if open.removals == removals {
+            open.keep(name, Arc::clone(&file));
+        }
         Ok(file)
+    }
+
+    /// Closes a file that no longer has this name. A concurrent read may have opened it again, and
+    /// would otherwise keep its space in use.
+    fn forget(&self, name: FileName) {
+        let mut open = self.opened();
+        open.close(name);
+        open.removals += 1;
     }
 
     fn close(&self, name: FileName) {
@@ -337,6 +354,7 @@ impl Files {
         self.close(from);
         self.close(to);
         fs::rename(self.path(from), self.path(to))?;
+        self.forget(from);
         self.sync_directory()?;
         if let Some(file) = file {
             self.opened().made(to, file);
@@ -350,6 +368,7 @@ impl Files {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
             other => other?,
         }
+        self.forget(name);
         self.sync_directory()
     }
 

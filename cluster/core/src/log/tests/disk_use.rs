@@ -53,10 +53,10 @@ fn stream_with_a_third_of_the_disk_never_fills_it() {
     }
 }
 
-/// Passes messages through shard 1, while shard 0 gets a trickle. Returns the bytes of their bodies.
-fn pass_traffic(model: &mut Model, ids: std::ops::Range<u64>) -> u64 {
+/// Passes messages through a shard, while shard 0 gets a trickle. Returns the bytes of their bodies.
+fn pass_traffic(model: &mut Model, shard: usize, ids: std::ops::Range<u64>) -> u64 {
     for id in ids.clone() {
-        model.append(1, &[publish(QUEUE, id, 4_000), settle(QUEUE, id)]);
+        model.append(shard, &[publish(QUEUE, id, 4_000), settle(QUEUE, id)]);
         if id % 4 == 0 {
             model.append(0, &[publish(STREAM, id, 1)]);
         }
@@ -78,15 +78,19 @@ fn with_backlog(messages: u64) -> Model {
 }
 
 #[test]
-fn old_backlog_adds_at_most_a_fifth_to_the_writes_of_other_shards() {
-    let [new, old] = [0, 10_000].map(|messages| {
+fn old_backlog_adds_at_most_a_fifth_to_the_writes_of_other_queues() {
+    let [new, beside, within] = [(0, 1), (10_000, 1), (10_000, 0)].map(|(messages, shard)| {
         let mut model = with_backlog(messages);
-        pass_traffic(&mut model, 20_000..20_600);
+        pass_traffic(&mut model, shard, 20_000..20_600);
         let before = model.disk.written_bytes();
-        let bytes = pass_traffic(&mut model, 20_600..23_000);
+        let bytes = pass_traffic(&mut model, shard, 20_600..23_000);
         100 * (model.disk.written_bytes() - before) / bytes
     });
-    assert!(old <= new + 20 && old <= 150, "{new} % and {old} %");
+    let old = beside.max(within);
+    assert!(
+        old <= new + 20 && old <= 150,
+        "{new}, {beside} and {within} %"
+    );
 }
 
 #[test]

@@ -306,7 +306,7 @@ mod tests {
         let mut state = lock(&scheduler.0);
         let requests = std::iter::from_fn(|| state.next_request()).map(|it| it.len);
         let large = REQUEST_BYTES;
-        assert_eq!(Vec::from_iter(requests), [large, 100, large, large]);
+        assert_eq!(Vec::from_iter(requests), [large, 100]);
     }
 
     #[test]

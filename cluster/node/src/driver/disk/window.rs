@@ -1,7 +1,7 @@
 //! Limits the reads and background writes in flight, so that the log's writes do not wait behind
 //! them (decision 0193).
 //!
-//! The window grows while requests take about as long as the fastest recent one, and shrinks when
+//! The window grows while requests take about as long as they do without a queue, and shrinks when
 //! they queue in the disk. It therefore needs no knowledge of the disk's speed.
 //!
 //! Invariant: one read and one background write may always run, so neither starves.
@@ -19,16 +19,23 @@ const QUEUEING_MAX: Duration = Duration::from_millis(2);
 const DISK_LATENCY_MIN: Duration = Duration::from_micros(100);
 /// After this many requests that were served from memory, reads are no longer split.
 const CACHED_REQUESTS: u32 = 64;
-/// The fastest time is measured again after this many requests, because a disk's speed can change.
+/// The disk's own time is measured again after this many requests, because its speed can change.
 const PERIOD_REQUESTS: u32 = 1024;
+/// It is the median of this many requests with the smallest window. The fastest one would not do,
+/// because a read can find its block already on the way.
+const SAMPLES: usize = 9;
 
 #[derive(Debug)]
 pub(super) struct Window {
     size: usize,
     /// The prompt requests since the size last changed.
     prompt: usize,
-    /// The fastest request of the previous and of the current period.
-    fastest: [Duration; 2],
+    /// The disk's own time at the last measurement.
+    unloaded: Duration,
+    /// The times of the current measurement.
+    samples: Vec<Duration>,
+    /// The requests that began before the window last shrank, and that are still in flight.
+    ignored: usize,
     requests: u32,
     cached: u32,
     pub(super) is_writing: bool,
@@ -37,9 +44,11 @@ pub(super) struct Window {
 impl Default for Window {
     fn default() -> Self {
         Self {
-            size: 2 * SIZES.start(),
+            size: *SIZES.start(),
             prompt: 0,
-            fastest: [Duration::MAX; 2],
+            unloaded: Duration::ZERO,
+            samples: Vec::new(),
+            ignored: 0,
             requests: 0,
             cached: 0,
             is_writing: false,
@@ -73,19 +82,31 @@ impl Window {
 
     /// Records the time of a request that has reached the disk.
     pub(super) fn record(&mut self, time: Duration) {
-        self.fastest[1] = self.fastest[1].min(time);
-        let fastest = self.fastest[0].min(self.fastest[1]);
-        self.prompt += 1;
-        if time > fastest + QUEUEING_MAX {
-            (self.size, self.prompt) = ((self.size - 1).max(*SIZES.start()), 0);
-        } else if self.prompt >= self.size {
-            (self.size, self.prompt) = ((self.size + 1).min(*SIZES.end()), 0);
-        }
         self.requests += 1;
         if self.requests == PERIOD_REQUESTS {
             // The queue must drain, or its delay would count as the disk's own.
-            (self.size, self.requests) = (*SIZES.start(), 0);
-            self.fastest = [self.fastest[1], Duration::MAX];
+            (self.ignored, self.size, self.requests) = (self.size, *SIZES.start(), 0);
+            self.samples.clear();
+        }
+        if self.ignored > 0 {
+            self.ignored -= 1;
+            return;
+        }
+        if self.samples.len() < SAMPLES {
+            self.samples.push(time);
+            if self.samples.len() == SAMPLES {
+                self.samples.sort_unstable();
+                self.unloaded = self.samples[SAMPLES / 2];
+            }
+            return;
+        }
+        self.prompt += 1;
+        if time > self.unloaded + QUEUEING_MAX {
+            // The other requests in flight have waited in the same queue.
+            self.ignored = self.size - 1;
+            (self.size, self.prompt) = ((self.size * 3 / 4).max(*SIZES.start()), 0);
+        } else if self.prompt >= self.size {
+            (self.size, self.prompt) = ((self.size + 1).min(*SIZES.end()), 0);
         }
     }
 }
@@ -101,7 +122,11 @@ mod tests {
     fn read(window: &mut Window, service: u64, latency: u64) -> (u64, u64) {
         const REQUESTS: u64 = 20_000;
         let (mut now, mut free_at, mut queued, mut running) = (0, 0_u64, 0, VecDeque::new());
-        for _ in 0..REQUESTS {
+        for request in 0..REQUESTS {
+            if request % 10 == 0 {
+                // This read has waited for a block that another one had requested.
+                window.record_read(4096, Duration::from_micros(300));
+            }
             while running.len() >= window.reads()
                 && let Some((began, end)) = running.pop_front()
             {
@@ -127,7 +152,7 @@ mod tests {
         ] {
             let (busy, queued) = read(&mut window, service, latency);
             assert!(
-                busy >= 80 && queued <= 2_000,
+                busy >= 80 && queued <= 2_500,
                 "{service}: {busy} %, {queued} µs"
             );
         }

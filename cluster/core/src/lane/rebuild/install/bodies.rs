@@ -49,7 +49,7 @@ pub(super) struct Missing {
     wanted: VecDeque<Wanted>,
     bytes: u64,
     /// For each wanted reference, whether [`Self::reuse`] has served it. It may be empty.
-    reused: Vec<bool>,
+    reused: VecDeque<bool>,
 }
 
 /// References into this node's log that only the new state has.
@@ -197,12 +197,21 @@ impl Missing {
         fetched.bytes += u64::from(len);
     }
 
-    /// Removes the references that [`Self::reuse`] has served.
-    pub(super) fn forget_reused(&mut self) {
-        let mut reused = std::mem::take(&mut self.reused).into_iter();
-        if reused.len() > 0 {
-            self.wanted.retain(|_| reused.next() != Some(true));
+    pub(super) fn has_reused(&self) -> bool {
+        !self.reused.is_empty()
+    }
+
+    /// Removes some of the references that [`Self::reuse`] has served. Returns true if it must be
+    /// called again, before the others are back in their order.
+    pub(super) fn forget_reused(&mut self) -> bool {
+        for is_reused in self
+            .reused
+            .drain(..self.reused.len().min(16 * REFERENCES_PER_STEP))
+        {
+            let wanted = self.wanted.pop_front().filter(|_| !is_reused);
+            self.wanted.extend(wanted);
         }
+        self.has_reused()
     }
 
     /// The bodies to request next.

@@ -13,7 +13,10 @@ use crate::log::{CopyLabel, Log, Position, Relocation, SavedBody};
 use crate::machine::{Machine, Malformed};
 use crate::peer_message::{Transfer, TransferKind, compression};
 use crate::replica::{Head, Replica, State};
-use crate::timing::{DECLARE_DOWN_MILLIS, FAILURE_WINDOW_MILLIS, RETRY_MILLIS, SETTLE_MILLIS};
+use crate::timing::{
+    DECLARE_DOWN_MILLIS, FAILURE_WINDOW_MILLIS, INSTALL_DEFERRED_MILLIS, RETRY_MILLIS,
+    SETTLE_MILLIS,
+};
 
 /// No more bodies are requested while this many bytes wait for the disk.
 const PENDING_BYTES_MAX: u64 = 4 << 20;
@@ -312,9 +315,12 @@ impl<M: Machine> Install<M> {
         }
         let mut has_begun = true;
         if let Phase::Verifying(missing) = &mut self.phase {
-            self.heard = now;
-            if !log.is_verifying(shard) {
-                missing.forget_reused();
+            if log.is_verifying(shard) || missing.forget_reused() {
+                self.heard = now;
+            } else if missing.disk_bytes() <= log.space_for_catch_up(limits.may_use_reserve)
+                // The bodies that were not reused are being deleted, which may make the rest fit.
+                || self.heard.plus_millis(INSTALL_DEFERRED_MILLIS) <= now
+            {
                 (self.phase, has_begun) = (Phase::Bodies(std::mem::take(missing)), false);
             }
         }
@@ -431,10 +437,12 @@ impl<M: Machine> Install<M> {
 
     /// When the install needs a step. A completion of the disk causes a step anyway.
     pub(super) fn deadline(&self, log: &Log) -> Option<Instant> {
-        match self.phase {
+        match &self.phase {
             Phase::Comparing(_) => Some(Instant(0)),
-            Phase::Verifying(_) if !log.is_verifying(self.source.shard) => Some(Instant(0)),
-            Phase::Verifying(_) | Phase::Syncing(_) | Phase::Saving { .. } => None,
+            Phase::Verifying(_) if log.is_verifying(self.source.shard) => None,
+            Phase::Verifying(missing) if missing.has_reused() => Some(Instant(0)),
+            Phase::Verifying(_) => Some(self.heard.plus_millis(INSTALL_DEFERRED_MILLIS)),
+            Phase::Syncing(_) | Phase::Saving { .. } => None,
             Phase::Bodies(_) if log.adopted_pending() >= PENDING_BYTES_MAX => None,
             _ if self.waits => Some(self.asked.plus_millis(RETRY_MILLIS).max(self.rate.free_at)),
             _ => Some(self.rate.free_at),

@@ -7,7 +7,7 @@ fn request() -> Request {
     let (key, id, len) = (1, 1, 1);
     Request {
         wanted: vec![BodyOf { key, id, len }],
-        found: Vec::new(),
+        ..Request::default()
     }
 }
 

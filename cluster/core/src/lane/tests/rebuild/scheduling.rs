@@ -198,3 +198,23 @@ fn sender_writes_checkpoints_during_a_copy_without_restarting_it() {
     assert!(pair.has_caught_up(1));
     assert_eq!(pair.downloads, 1);
 }
+
+#[test]
+fn resumed_copy_waits_for_the_space_of_its_obsolete_bodies() {
+    let mut pair = half_copied();
+    pair.crash();
+    pair.start(1);
+    pair.limit_copies();
+    let limit = pair.lane(1).shards.store.log.full_below();
+    let free_disk = |mebibytes: u64| Input::FreeDisk {
+        bytes: limit + mebibytes * u64::from(MIB),
+    };
+    pair.link(free_disk(4), 1);
+    let (shard, replica) = (ShardId(1), ReplicaId::new(NodeId(2), 9));
+    pair.link(Input::AddReplica { shard, replica }, 1);
+    pair.pass(1_000);
+    pair.link(free_disk(100), 1);
+    pair.pass(10_000);
+    assert!(pair.has_caught_up(1));
+    assert_eq!(pair.joiners_files().1 / u64::from(MIB / 4), 64);
+}
