@@ -20,7 +20,7 @@ use crate::log::check::check;
 use crate::log::damage::CorruptBody;
 use crate::log::disk::{FileName, RecoveryDisk};
 use crate::log::read_cache::Extents;
-use crate::log::record::{At, HEAD_BYTES, Head, Kind, SEGMENT_HEAD_BYTES};
+use crate::log::record::{At, HEAD_BYTES, Head, Kind, Record, SEGMENT_HEAD_BYTES};
 use crate::log::runs::Run;
 use crate::log::segments::{Segments, Urgency};
 use crate::log::{Event, Job, Log, Position, Relocation};
@@ -277,13 +277,21 @@ impl Log {
     /// Appends an alias, if the body has a copy in the file that is being written.
     fn append_alias(&mut self, victim: &Victim, copy: Copy) -> Option<BodyLocation> {
         let to = *victim.copied.get(&(copy.place.offset, copy.len))?;
-        let payload = [to.segment.0, to.offset, copy.len]
-            .map(u32::to_le_bytes)
-            .concat();
-        let at = self.append_compacted(ALIAS, (copy.shard, copy.key, copy.id), &payload.into());
+        let at = self.append_alias_of((copy.shard, copy.key, copy.id), to, copy.len);
         // The alias is used only if it is in the same file as the copy. The reference points to the
         // copy, so it would not keep another file from being deleted.
         (at.segment == to.segment).then_some(to)
+    }
+
+    /// Records that a message shares the body at `to`. Returns the location of that record.
+    pub(super) fn append_alias_of(
+        &mut self,
+        message: (ShardId, u64, u64),
+        to: BodyLocation,
+        len: u32,
+    ) -> BodyLocation {
+        let payload = [to.segment.0, to.offset, len].map(u32::to_le_bytes);
+        self.append_compacted(ALIAS, message, &payload.concat().into())
     }
 
     fn choose_victim(&mut self) -> Option<Victim> {
@@ -303,10 +311,13 @@ impl Log {
             return Some(Victim::new(SegmentId(number), main, tail));
         }
         let compacted = &self.store.compacted;
-        // Copies expire in about the order of their writing, so only a shortage justifies copying
-        // them again early.
+        // Copies expire in about the order of their writing, so they are copied again early only
+        // if this series wastes much space itself.
         let urgency = match urgency {
             Urgency::High => urgency,
+            Urgency::Raised { .. } if self.wastes_space(compacted.dead_bytes()) => {
+                Urgency::Raised { spared: 1 }
+            }
             _ => Urgency::Low { spared: 1 },
         };
         let number = compacted.victim(urgency, free_space, &BTreeMap::new())?;
@@ -538,6 +549,19 @@ pub(super) fn find(
     missing.into_iter().map(relocation).collect()
 }
 
+/// The location and length of the body that a record names, if it is an alias.
+pub(super) fn alias_target(record: &Record<'_>) -> Option<(BodyLocation, u32)> {
+    let is_alias = (record.head.kind, record.head.entry_kind) == (Kind::CompactedBody, ALIAS);
+    let [segment, offset, len] = *record.payload.as_chunks().0 else {
+        return None;
+    };
+    let place = BodyLocation {
+        segment: SegmentId(u32::from_le_bytes(segment)),
+        offset: u32::from_le_bytes(offset),
+    };
+    is_alias.then_some((place, u32::from_le_bytes(len)))
+}
+
 /// Calls `take` with every valid record of a segment of compacted bodies.
 fn scan(
     log: &Log,
@@ -564,18 +588,11 @@ fn scan(
         };
         let checked = check(at, &chunk, end, |offset, record| {
             let offset = offset + HEAD_BYTES;
-            if record.head.kind == Kind::CompactedBody && record.head.entry_kind == ALIAS {
-                if let [file, offset, len] = record.payload.as_chunks().0
-                    && u32::from_le_bytes(*file) == segment.0
-                {
-                    let offset = u32::from_le_bytes(*offset);
-                    take(
-                        &record.head,
-                        BodyLocation { segment, offset },
-                        u32::from_le_bytes(*len),
-                    );
+            if let Some((place, len)) = alias_target(record) {
+                if place.segment == segment {
+                    take(&record.head, place, len);
                 }
-            } else if record.head.kind == Kind::CompactedBody {
+            } else if (record.head.kind, record.head.entry_kind) == (Kind::CompactedBody, 0) {
                 let place = BodyLocation { segment, offset };
                 take(&record.head, place, record.payload.len() as u32);
             }

@@ -246,12 +246,16 @@ impl Log {
             self.main.seal_early();
         }
         self.is_used_up = self.highest_number() >= NUMBERS_MAX;
-        let space = self.space_with_recycled().unwrap_or(0);
-        self.has_much_dead_space = space / FREE_PER_DEAD_BYTE < self.store.segments.dead_bytes();
+        let dead_bytes = self.store.segments.dead_bytes() + self.store.compacted.dead_bytes();
+        self.has_much_dead_space = self.wastes_space(dead_bytes);
         if was_short || self.is_short_of_space() || self.has_much_dead_space {
             self.needs_check = true;
             self.copies.needs_check = true;
         }
+    }
+
+    pub(super) fn wastes_space(&self, dead_bytes: u64) -> bool {
+        self.space_with_recycled().unwrap_or(0) / FREE_PER_DEAD_BYTE < dead_bytes
     }
 
     pub(super) fn highest_number(&self) -> u32 {

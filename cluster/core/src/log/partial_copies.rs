@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::check::check;
+use super::compaction::alias_target;
 use super::disk::{FileName, Op, Token};
 use super::record::{At, HEAD_BYTES, Kind, SEGMENT_HEAD_BYTES};
 use super::{Event, Job, Log, Position};
@@ -61,6 +62,8 @@ struct Cursor {
     at: Position,
     len: u32,
     token: Option<Token>,
+    /// The last intact body. The aliases of the messages that share it follow it directly.
+    last: Option<(BodyLocation, u32)>,
 }
 
 impl PartialCopy {
@@ -76,6 +79,7 @@ impl Cursor {
             at,
             len: needs.max(READ_BYTES),
             token: None,
+            last: None,
         }
     }
 }
@@ -134,6 +138,14 @@ impl Log {
     pub fn is_verifying(&self, shard: ShardId) -> bool {
         let copy = self.partial_copies.all.get(&shard);
         copy.is_some_and(|it| it.cursor.is_some())
+    }
+
+    /// Records that another message shares the body that was adopted last. A resumed copy then
+    /// finds the body even if the first message has been settled.
+    pub fn adopt_shared(&mut self, message: (ShardId, u64, u64), to: BodyLocation, len: u32) {
+        if self.partial_copies.all.contains_key(&message.0) {
+            self.append_alias_of(message, to, len);
+        }
     }
 
     /// Keeps the shard's fetched bodies although their references are about to be released.
@@ -219,6 +231,7 @@ impl Log {
         let end = series.readable(number, self.compacted.written());
         let log = self.options.log;
         let mut bodies = Vec::new();
+        let mut last = cursor.last;
         let checked = check(
             At {
                 log,
@@ -230,16 +243,24 @@ impl Log {
             |offset, record| {
                 series.note_start(number, offset);
                 let head = &record.head;
-                // Other kinds of compacted records have no body.
-                if (head.kind, head.entry_kind, head.shard) == (Kind::CompactedBody, 0, shard) {
-                    let offset = offset + HEAD_BYTES;
-                    bodies.push(SavedBody {
-                        key: head.term,
-                        id: head.index,
-                        place: BodyLocation { segment, offset },
-                        len: record.payload.len() as u32,
-                    });
+                if (head.kind, head.shard) != (Kind::CompactedBody, shard) {
+                    return;
                 }
+                if head.entry_kind == 0 {
+                    let offset = offset + HEAD_BYTES;
+                    last = Some((
+                        BodyLocation { segment, offset },
+                        record.payload.len() as u32,
+                    ));
+                } else if alias_target(record) != last {
+                    return;
+                }
+                bodies.extend(last.map(|(place, len)| SavedBody {
+                    key: head.term,
+                    id: head.index,
+                    place,
+                    len,
+                }));
             },
         );
         let is_whole = bytes.len() == cursor.len as usize;
@@ -248,6 +269,7 @@ impl Log {
             // The rest of an unreadable segment is fetched again.
             _ => Cursor::new(Position::new(number + 1, 0), 0),
         };
+        cursor.last = last;
         self.events.push_back(Event::Verified { shard, bodies });
     }
 }

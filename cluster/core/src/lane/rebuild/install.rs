@@ -94,7 +94,9 @@ impl<M> Installs<M> {
 
     /// Whether the shard's replica installs a checkpoint, or waits for its turn or for disk space.
     pub(crate) fn is_behind(&self, shard: ShardId) -> bool {
-        self.is_active(shard) || self.offers.has(shard) || self.deferred.contains_key(&shard)
+        self.is_active(shard)
+            || self.offers.get(shard).is_some()
+            || self.deferred.contains_key(&shard)
     }
 
     /// The installs that do not wait for a sender that has fallen silent.
@@ -458,10 +460,12 @@ impl<M: Machine> Installs<M> {
                 return Some(progress);
             }
         }
-        deferred.map(|deferred| CatchUp {
+        let postponed = || self.history.waiting_bytes(self.offers.get(shard)?);
+        let bytes = deferred.map(|it| it.bytes).or_else(postponed);
+        bytes.map(|total_bytes| CatchUp {
             done_bytes: 0,
-            total_bytes: deferred.bytes,
-            waits_for_space: true,
+            total_bytes,
+            waits_for_space: deferred.is_some(),
             seconds_left: None,
         })
     }

@@ -128,3 +128,27 @@ fn cold_drain_reads_each_byte_about_once_in_few_requests() {
     assert!((20_000_000..23_000_000).contains(&bytes), "{bytes} bytes");
     assert!(requests <= 30, "{requests} requests");
 }
+
+#[test]
+fn streams_with_different_rates_and_half_of_the_disk_never_fill_it() {
+    const SLOW: u64 = 3;
+    let mut model = Model::new(1, 1, small());
+    let disk_bytes = 8 * RETAINED_BYTES;
+    // The messages of both streams are copied together, but those of the slow one live longer.
+    let streams = [
+        (STREAM, 2_000, RETAINED_BYTES),
+        (SLOW, 1_000, 3 * RETAINED_BYTES),
+    ];
+    for id in 1..=4_000 {
+        for (key, len, bytes) in streams {
+            model.append(0, &[publish(key, id, len)]);
+            if let Some(old @ 1..) = id.checked_sub(bytes / u64::from(len)) {
+                model.append(0, &[settle(key, old)]);
+            }
+        }
+        let used = model.disk.used_bytes();
+        model.log.set_free_disk(disk_bytes - used);
+        assert!(model.log.space_for_publishes().is_some(), "message {id}");
+        model.settle();
+    }
+}

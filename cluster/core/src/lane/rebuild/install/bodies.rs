@@ -259,6 +259,9 @@ impl Missing {
             let to = log.adopt(shard, body.key, body.id, &bytes);
             self.bytes -= u64::from(body.len);
             fetched.bytes += u64::from(body.len);
+            for (other, _) in self.wanted.range(..sharing) {
+                log.adopt_shared((shard, other.key, other.id), to, other.len);
+            }
             let mut view = log.bodies(shard);
             for (body, _) in std::iter::once(first).chain(self.wanted.drain(..sharing)) {
                 repoint(machine, (body.key, body.id), from, to);

@@ -53,8 +53,8 @@ impl Offers {
         self.0.retain(|it| it.shard != shard);
     }
 
-    pub(super) fn has(&self, shard: ShardId) -> bool {
-        self.0.iter().any(|it| it.shard == shard)
+    pub(super) fn get(&self, shard: ShardId) -> Option<&Offered> {
+        self.0.iter().find(|it| it.shard == shard)
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -102,6 +102,14 @@ impl History {
         load.can_be_overtaken && is_small_enough
     }
 
+    /// The bytes that a postponed install of this offer will have to fetch.
+    pub(super) fn waiting_bytes(&self, offer: &Offered) -> Option<u64> {
+        match self.last(offer)? {
+            Attempt::Postponed { missing_bytes, .. } => Some(offer.bytes + missing_bytes),
+            Attempt::Completed { .. } => None,
+        }
+    }
+
     /// If an install of this offer is a follow-up, returns when the previous install began.
     pub(super) fn follows_up(&self, offer: &Offered) -> Option<Instant> {
         let Attempt::Completed { began, ended } = self.last(offer)? else {

@@ -5,7 +5,7 @@ use crate::consensus::MemberChange;
 use crate::ids::{NodeId, ReplicaId, SegmentId, ShardId};
 use crate::inbox::Input;
 use crate::lane::Options;
-use crate::lane::tests::double::put;
+use crate::lane::tests::double::{Ask, SHARE, put};
 use crate::log::disk::FileName;
 
 const MIB: u32 = 1 << 20;
@@ -70,6 +70,9 @@ fn smaller_shards_overtake_large_ones_within_the_transfer_rate() {
     pair.pass(1_000);
     assert_eq!(pair.caught_up(), [4]);
     assert!(!pair.lane(1).installs.is_active(ShardId(2)));
+    let waiting = pair.lane(1).installs.install_progress(ShardId(2));
+    let mebibytes = waiting.map(|it| (it.done_bytes, it.total_bytes / u64::from(MIB)));
+    assert_eq!(mebibytes, Some((0, 16)));
     pair.pass(8_000);
     assert_eq!(pair.caught_up(), [3, 4]);
     pair.pass(24_000);
@@ -217,4 +220,34 @@ fn resumed_copy_waits_for_the_space_of_its_obsolete_bodies() {
     pair.pass(10_000);
     assert!(pair.has_caught_up(1));
     assert_eq!(pair.joiners_files().1 / u64::from(MIB / 4), 64);
+}
+
+#[test]
+fn resumed_copy_keeps_shared_bodies_whose_first_messages_were_settled() {
+    let (mut pair, shard) = (Pair::new(), ShardId(1));
+    pair.limit_copies();
+    for ticket in 0..64 {
+        let mut batch = put(&[1], MIB / 4);
+        batch.push(|out| out.extend_from_slice(&[SHARE]));
+        let propose = Input::Propose {
+            shard,
+            batch,
+            ticket,
+        };
+        pair.link(propose, 0);
+        pair.run();
+    }
+    pair.add_learner(1);
+    pair.pass(8_000);
+    pair.crash();
+    let machine = pair.lane(0).machine(shard).expect("hosted");
+    for id in Vec::from_iter(machine.kept.keys().copied().step_by(2)) {
+        let input = Ask::Drop(id);
+        pair.link(Input::Machine { shard, input }, 0);
+    }
+    pair.pass(400);
+    // This traffic makes the sender replace the checkpoint that had the settled messages.
+    pair.store(1, 80, MIB / 4);
+    pair.restart_joiner(9);
+    assert!(pair.copied_mebibytes() >= 7);
 }
