@@ -274,7 +274,7 @@ groups:
       - alert: WarrenMessageFlowImpaired
         expr: |
           max by (namespace, job, kind) (warren_health_findings{
-            kind=~"queue-full|consumer-stuck|requeue-loop"}) > 0
+            kind=~"queue-full|consumer-stuck|requeue-loop|group-blocked|pause-forgotten"}) > 0
         for: 10m
         labels: {severity: warning}
         annotations:

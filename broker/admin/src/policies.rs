@@ -34,10 +34,13 @@ impl Policies for Service {
         };
         let shard = changes::queue_shard(random(), &*self.broker);
         let change = |topology: &Topology| policies::set(topology, key, &row, shard);
+        let before = Arc::clone(&*self.broker.topology());
         self.broker.change_patterns(change).await?;
         let (vhost, name, operator) = (key.vhost, key.name, policy.operator);
         tracing::info!(vhost, name, operator, pattern = row.pattern, %who, "policy set");
-        Ok(Response::new(proto::SetPolicyResponse {}))
+        let warning = policy_preview::order_warning(before, key, Some(row)).await;
+        let warnings = Vec::from_iter(warning);
+        Ok(Response::new(proto::SetPolicyResponse { warnings }))
     }
 
     async fn clear_policy(
@@ -56,9 +59,11 @@ impl Policies for Service {
             name: &name,
         };
         let change = |topology: &Topology| policies::clear(topology, key);
+        let before = Arc::clone(&*self.broker.topology());
         self.broker.change(change).await?;
         tracing::info!(vhost, name, operator, %who, "policy cleared");
-        Ok(Response::new(proto::ClearPolicyResponse {}))
+        let warnings = Vec::from_iter(policy_preview::order_warning(before, key, None).await);
+        Ok(Response::new(proto::ClearPolicyResponse { warnings }))
     }
 
     async fn preview_policy(

@@ -10,17 +10,18 @@ use warren_broker_core::exception::Exception;
 use warren_broker_core::ids::MessageId;
 use warren_broker_core::interchange::table_from_json;
 use warren_broker_core::operations::super_streams::{self, SuperStream};
-use warren_broker_core::operations::{Actor, Answer, Operation};
+use warren_broker_core::operations::{Actor, Answer, Operation, pauses};
 use warren_broker_core::shard::effect::WaitingMessage;
 use warren_broker_core::shard::group_report::GroupStatus;
 use warren_broker_core::shard::stream::{OFFSETS_MAX, StreamAnswer, StreamRequest};
+use warren_broker_core::topology::Topology;
 
 use super::access::who;
 use warren_api::admin_v1 as proto;
 use warren_api::admin_v1::queues_server::Queues;
 use warren_runtime::audit::{self, Event};
-use warren_runtime::broker::Broker;
 use warren_runtime::broker::publishing_ids::ImportError;
+use warren_runtime::broker::{Broker, events};
 use warren_runtime::browse::{self, Browser};
 use warren_runtime::groups::blocked_by;
 use warren_runtime::grpc_status;
@@ -246,6 +247,44 @@ impl Queues for Service {
             largest: found.report.largest.iter().map(shown).collect(),
             blocked: found.report.blocked.iter().map(shown).collect(),
         }))
+    }
+
+    async fn pause_queue(
+        &self,
+        request: Request<proto::PauseQueueRequest>,
+    ) -> Result<Response<proto::PauseQueueResponse>, Status> {
+        let (who, wanted) = (who(&request)?, request.into_inner());
+        let request = pauses::Request {
+            vhost: &wanted.vhost,
+            queue: &wanted.name,
+            seconds: wanted.seconds,
+            reason: &wanted.reason,
+            user: who.name(),
+            now_ms: events::now_millis(),
+        };
+        let change = |topology: &Topology| pauses::pause(topology, request);
+        self.broker.change(change).await?;
+        Ok(Response::new(proto::PauseQueueResponse {}))
+    }
+
+    async fn resume_queue(
+        &self,
+        request: Request<proto::ResumeQueueRequest>,
+    ) -> Result<Response<proto::ResumeQueueResponse>, Status> {
+        who(&request)?;
+        let proto::ResumeQueueRequest { vhost, name } = request.into_inner();
+        let was_paused = {
+            let topology = self.broker.topology();
+            let queue = topology.vhost(&vhost).and_then(|it| it.queue(&name));
+            queue.is_some_and(|it| {
+                topology
+                    .active_pause(it.id(), events::now_millis())
+                    .is_some()
+            })
+        };
+        let change = |topology: &Topology| pauses::resume(topology, &vhost, &name);
+        self.broker.change(change).await?;
+        Ok(Response::new(proto::ResumeQueueResponse { was_paused }))
     }
 
     async fn list_stream_offsets(

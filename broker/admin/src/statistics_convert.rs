@@ -6,6 +6,7 @@ use warren_broker_core::endpoint::counters::Count;
 use warren_broker_core::interchange::arguments_text;
 use warren_broker_core::shard::command::MIGRATED_SINCE;
 use warren_broker_core::topology::{Queue, Vhost};
+use warren_runtime::broker::events;
 
 use super::lists;
 use warren_api::admin_v1 as proto;
@@ -113,6 +114,15 @@ pub(super) fn queue(
         problem: problems
             .most_urgent(view, queue)
             .map(|it| it.name().to_owned()),
+        pause: view
+            .topology
+            .active_pause(queue.id(), events::now_millis())
+            .map(|it| proto::QueuePause {
+                user: it.user.clone(),
+                reason: it.reason.clone(),
+                since_ms: it.since_ms,
+                until_ms: it.until_ms,
+            }),
         discards: discards.collect(),
         discards_complete: view.has_all_discards(),
         vhost: vhost.name().to_string(),

@@ -28,6 +28,7 @@ mod mqtt;
 mod node;
 mod output;
 mod parameter;
+mod pause;
 mod policy;
 mod policy_preview;
 mod problem;

@@ -61,6 +61,13 @@ pub(crate) fn table<const N: usize>(
     lines(table_lines(head, rows))
 }
 
+/// Prints the server's warnings to standard error.
+pub(crate) fn warnings(texts: &[String]) {
+    for text in texts {
+        eprintln!("warren: warning: {}", text.replace(char::is_control, "?"));
+    }
+}
+
 pub(crate) fn lines(lines: Vec<String>) -> io::Result<()> {
     let mut out = io::BufWriter::new(io::stdout().lock());
     for line in lines {

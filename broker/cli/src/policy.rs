@@ -99,7 +99,8 @@ async fn execute(verb: Action, target: &Target) -> anyhow::Result<i32> {
             let policy = Some(policy);
             let request = proto::SetPolicyRequest { policy };
             let set = policies.set_policy(request).await;
-            set.map_err(|status| policy_refused(status, &definition, operator))?;
+            let set = set.map_err(|status| policy_refused(status, &definition, operator))?;
+            output::warnings(&set.get_ref().warnings);
         }
         Action::Clear {
             name,
@@ -121,7 +122,8 @@ async fn execute(verb: Action, target: &Target) -> anyhow::Result<i32> {
                 name,
                 operator,
             };
-            policies.clear_policy(request).await.map_err(refused)?;
+            let cleared = policies.clear_policy(request).await.map_err(refused)?;
+            output::warnings(&cleared.get_ref().warnings);
         }
         Action::List { vhost } => list(&mut policies, vhost, target.json).await?,
     }

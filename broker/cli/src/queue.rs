@@ -58,6 +58,8 @@ enum Action {
     #[command(flatten)]
     Contents(Contents),
     #[command(flatten)]
+    Pause(super::pause::Action),
+    #[command(flatten)]
     Search(super::search::Action),
     #[command(flatten)]
     Stream(super::stream::Action),
@@ -146,6 +148,7 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<i32> {
     match verb {
         Action::Inspect(verb) => client::run(inspect(verb, &target)).map(|()| 0),
         Action::Contents(verb) => contents(verb, &target),
+        Action::Pause(verb) => client::run(super::pause::run(verb, &target)).map(|()| 0),
         Action::Search(verb) => client::run(super::search::run(verb, &target)),
         Action::Groups(query) => client::run(super::groups::run(query, &target)).map(|()| 0),
         Action::Stream(verb) => client::run(super::stream::run(verb, &target)).map(|()| 0),

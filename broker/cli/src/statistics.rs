@@ -133,6 +133,12 @@ pub(super) fn queue_json(status: &proto::QueueStatus) -> Value {
         "type": it.kind,
         "state": it.counts.map_or("down", |_| "running"),
         "problem": status.problem,
+        "pause": status.pause.as_ref().map(|it| json!({
+            "user": it.user,
+            "reason": it.reason,
+            "since_ms": it.since_ms,
+            "until_ms": it.until_ms,
+        })),
         "durable": it.durable,
         "auto_delete": it.auto_delete,
         "exclusive": it.exclusive,

@@ -1,7 +1,7 @@
 //! Builds successful HTTP responses, and runs expensive handlers on background threads.
 
 use axum::body::Body;
-use axum::http::{HeaderMap, StatusCode, header};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use serde::Serialize;
@@ -77,4 +77,20 @@ pub(super) fn stored(existed: bool) -> Answer {
         true => done(),
         false => Ok(StatusCode::CREATED.into_response()),
     }
+}
+
+/// Adds a `Warning` header, because RabbitMQ's clients expect no body in a response to a change.
+pub(super) fn with_warning(answer: Answer, warning: Option<String>) -> Answer {
+    let mut response = answer?;
+    let quoted = |text: String| {
+        text.replace(
+            |it: char| !matches!(it, ' '..='~') || "\"\\".contains(it),
+            "?",
+        )
+    };
+    let value = warning.map(|it| format!("299 - \"{}\"", quoted(it)));
+    if let Some(Ok(value)) = value.map(HeaderValue::try_from) {
+        response.headers_mut().insert(header::WARNING, value);
+    }
+    Ok(response)
 }

@@ -9,6 +9,7 @@
 //!   request may arrive on another connection, and therefore on another thread.
 //! - A failed write does not end the input, because a client may close its socket right after its
 //!   last publish.
+//! - A connection whose client has gone ends within a limited time, whatever its input waits for.
 //! - However a connection ends, the messages without a confirm that have arrived and are not stored
 //!   are counted.
 //! - Each iteration is bounded, and a busy connection then yields to other tasks.
@@ -21,7 +22,7 @@ use std::io::IoSlice;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead as _, AsyncWrite as _, ReadBuf};
 use tokio::time::Sleep;
@@ -41,6 +42,7 @@ use crate::lingering_close::LingeringClose;
 use crate::read_window::{ReadWindow, WINDOW_BYTES};
 use crate::scratch;
 use crate::socket::Socket;
+use crate::unread_input::{self, UnreadInput};
 use warren_runtime::audit::Principal;
 use warren_runtime::broker::lagging_queues::Permit;
 use warren_runtime::broker::sessions::Mailbox;
@@ -75,8 +77,8 @@ const FIRST_TRANSFERS: u64 = 16;
 const LAST_INPUT_MILLIS: u64 = 5_000;
 /// The same wait if no other client depends on the end of the connection.
 const UNAWAITED_INPUT_MILLIS: u64 = 60_000;
-/// The most input that is read only to count its messages. Linux buffers up to 6 MiB by default.
-const LOST_INPUT_BYTES_MAX: usize = 8 << 20;
+/// The part of these waits in which the input no longer waits for a rate.
+const OVERDRAWN_MILLIS: u64 = 2_000;
 
 /// One client's connection, from accept to close.
 pub struct Connection<S = AmqpSession> {
@@ -91,6 +93,8 @@ pub struct Connection<S = AmqpSession> {
     leftover: Vec<u8>,
     /// The session has paused with bytes in `leftover`, and can continue without a new read.
     stalled: bool,
+    /// Present from a pause of reading until the waiting input is consumed.
+    unread: Option<Box<UnreadInput>>,
     /// Bytes read in this turn.
     turn_read: usize,
     read_window: ReadWindow<Receipt, Permit>,
@@ -149,6 +153,7 @@ impl<S: ClientSession> Connection<S> {
             permit,
             leftover: Vec::new(),
             stalled: false,
+            unread: None,
             turn_read: 0,
             read_window: ReadWindow::new(),
             consumer_lag: ConsumerLag::new(),
@@ -212,8 +217,10 @@ impl<S: ClientSession> Connection<S> {
         }
         if !self.session.wants_read() || self.stalled {
             self.detect_disconnect(cx);
+            self.watch_unread_input();
             return Progress::None;
         }
+        self.unread = None;
         self.read_some(cx)
     }
 
@@ -228,6 +235,32 @@ impl<S: ClientSession> Connection<S> {
         let peeked = tcp.map(|tcp| tcp.poll_peek(cx, &mut ReadBuf::new(&mut next)));
         if let Some(Poll::Ready(Ok(0) | Err(_))) = peeked {
             self.end = Some(End::Lost);
+        }
+    }
+
+    /// Notices a client that has gone while its input waits.
+    #[cold]
+    fn watch_unread_input(&mut self) {
+        let (Some(stream), None) = (&mut self.stream, &self.permit) else {
+            return;
+        };
+        let now = self.broker.now();
+        let unread = self
+            .unread
+            .get_or_insert_with(|| Box::new(UnreadInput::new(now)));
+        if self.session.waits_for_rate() && !self.session.is_alarmed() {
+            let before = self.leftover.len();
+            unread.fetch(stream, &mut self.leftover);
+            self.counts.received_bytes += (self.leftover.len() - before) as u64;
+            self.broker
+                .record_received_bytes(self.leftover.len() - before);
+            self.stalled = !self.leftover.is_empty();
+        }
+        if unread.check_at <= now
+            && unread.is_gone(stream, self.session.silence_millis_max(), now)
+            && self.input_deadline.is_none()
+        {
+            self.extend_input_deadline();
         }
     }
 
@@ -276,12 +309,9 @@ impl<S: ClientSession> Connection<S> {
     /// Ends the connection, unless earlier input still waits in the session.
     #[cold]
     fn handle_end_of_input(&mut self) {
-        if self.session.defers_end_of_input() {
-            return;
-        }
         if self.session.is_leaving() {
             self.end = Some(End::ClosedByClient);
-        } else if !self.session.holds_input() {
+        } else if !self.session.defers_end_of_input() {
             self.end = Some(End::Lost);
         } else if self.input_deadline.is_none() {
             self.extend_input_deadline();
@@ -338,6 +368,9 @@ impl<S: ClientSession> Connection<S> {
             if let Some(receipt) = receipt {
                 self.consumer_lag.record_receipt(&receipt);
                 if has_publishes {
+                    if self.input_deadline.is_some() {
+                        self.extend_input_deadline();
+                    }
                     self.read_window.record_publishes(receipt);
                 }
             }
@@ -436,7 +469,14 @@ impl<S: ClientSession> Connection<S> {
             true => LAST_INPUT_MILLIS,
             false => UNAWAITED_INPUT_MILLIS,
         };
-        self.input_deadline = Some(self.broker.now().plus_millis(millis));
+        if self.input_deadline.is_none() && self.unread.as_ref().is_some_and(|it| it.is_endless) {
+            warn_throttled!("a client has disconnected while a quota slowed it, and messages that \
+                it had not sent yet are lost", peer = %self.session.source().0.address);
+        }
+        let now = self.broker.now();
+        self.input_deadline = Some(now.plus_millis(millis));
+        self.session
+            .overdraw_rates_from(now.plus_millis(millis - OVERDRAWN_MILLIS));
     }
 
     fn is_end_awaited(&mut self) -> bool {
@@ -461,13 +501,17 @@ impl<S: ClientSession> Connection<S> {
     fn discard_input(&mut self) {
         let mut input = std::mem::take(&mut self.leftover);
         if let Some(stream) = &mut self.stream {
-            read_arrived(stream, &mut input);
+            unread_input::read_arrived(stream, &mut input, unread_input::BYTES_MAX);
         }
         self.session.discard_input(&input);
     }
 
     fn check_timer(&mut self, cx: &mut Context<'_>) -> Progress {
-        let wanted = match (self.session.timeout(), self.input_deadline) {
+        let of_input = || Some(self.unread.as_ref()?.check_at);
+        let wanted = match (
+            self.session.timeout(),
+            self.input_deadline.or_else(of_input),
+        ) {
             (Some(own), Some(input)) => Some(own.min(input)),
             (own, input) => own.or(input),
         };
@@ -492,6 +536,9 @@ impl<S: ClientSession> Connection<S> {
         }
         self.timer_at = None;
         self.timer = None;
+        if self.unread.is_some() {
+            self.watch_unread_input();
+        }
         if self.session.has_timed_work() {
             self.mark_changed();
         }
@@ -516,6 +563,7 @@ impl<S: ClientSession> Connection<S> {
     /// Ends all output, and releases the session's resources, such as its unacknowledged messages.
     fn release(&mut self) {
         self.log_end();
+        self.unread = None;
         if self.stalled || self.input_deadline.is_some() || self.end == Some(End::Finished) {
             self.discard_input();
         }
@@ -694,28 +742,6 @@ impl<S: ClientSession + Unpin> Future for Connection<S> {
         }
         yield_turn(cx)
     }
-}
-
-/// Appends the input that has already arrived, up to [`LOST_INPUT_BYTES_MAX`].
-fn read_arrived(stream: &mut Socket, input: &mut Vec<u8>) {
-    let reading = std::future::poll_fn(|cx| {
-        scratch::with(|buffer| {
-            buffer.resize(buffer.len().max(READ_BYTES), 0);
-            while input.len() < LOST_INPUT_BYTES_MAX {
-                let mut piece = ReadBuf::new(buffer);
-                match Pin::new(&mut *stream).poll_read(cx, &mut piece) {
-                    Poll::Ready(Ok(())) if !piece.filled().is_empty() => {
-                        input.extend_from_slice(piece.filled());
-                    }
-                    _ => break,
-                }
-            }
-        });
-        Poll::Ready(())
-    });
-    // The task's budget would end the reads early.
-    let reading = std::pin::pin!(tokio::task::unconstrained(reading));
-    _ = reading.poll(&mut Context::from_waker(Waker::noop()));
 }
 
 /// Yields until all ready tasks have run and the runtime has polled for I/O events. A task that

@@ -18,5 +18,6 @@ mod rejection;
 mod scratch;
 pub mod socket;
 mod tls_stream;
+mod unread_input;
 mod upgrade;
 mod websocket;

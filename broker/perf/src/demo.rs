@@ -18,8 +18,15 @@ const CHANNEL: u16 = 1;
 const SHOP: &str = "shop";
 const DELAYED: &str = "shop.delayed";
 const DEAD_LETTERS: &str = "shop.dead-letters";
+/// The caller gives this queue a delivery rate, which its traffic exceeds from time to time.
+pub const LIMITED_QUEUE: &str = "text-messages";
+pub const DELIVERY_RATE: &str = "270/min";
+/// The caller pauses this queue.
+pub const PAUSED_QUEUE: &str = "surveys";
 /// Each queue with its exchange and binding key.
-const QUEUES: [(&str, &str, &str); 6] = [
+const QUEUES: [(&str, &str, &str); 8] = [
+    (LIMITED_QUEUE, SHOP, "order.paid.eu"),
+    (PAUSED_QUEUE, SHOP, "order.cancelled.*"),
     ("payments", SHOP, "order.created.*"),
     ("shipping", SHOP, "order.paid.*"),
     ("analytics", SHOP, "order.#"),
@@ -28,15 +35,18 @@ const QUEUES: [(&str, &str, &str); 6] = [
     ("dead-letters", DEAD_LETTERS, "#"),
 ];
 
-/// Runs the workload as `guest` in the vhost `/`.
+/// Runs the workload as `guest` in the vhost `/`. `configure` runs once the queues exist.
 ///
 /// # Errors
 /// It only returns when a connection fails or the broker refuses a method.
-pub async fn run(address: SocketAddr) -> Result<()> {
+pub async fn run(address: SocketAddr, configure: impl Future<Output = Result<()>>) -> Result<()> {
     let mut publisher = connect(address).await?;
     declare_exchanges(&mut publisher).await?;
     declare_queues(&mut publisher).await?;
+    configure.await?;
     tokio::try_join!(
+        consume(address, LIMITED_QUEUE),
+        consume(address, PAUSED_QUEUE),
         publish(publisher),
         consume(address, "payments"),
         consume(address, "shipping"),

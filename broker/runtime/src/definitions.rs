@@ -21,7 +21,8 @@ use crate::broker::{Broker, random, random_salt};
 use warren_config::Config;
 use warren_config::rabbitmq::RABBITMQ_VERSION;
 
-/// Tests set this variable for all nodes of a new cluster, so that its counters begin at high values.
+/// Tests set this variable for all nodes of a new cluster, so that its counters begin at high
+/// values.
 const AGED_VARIABLE: &str = "TEST_WARREN_AGED";
 
 /// The first user of a new node if the configuration names none. It can log in only from loopback.

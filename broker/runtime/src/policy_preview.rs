@@ -20,7 +20,7 @@ use warren_broker_core::interchange::parameter_to_json;
 use warren_broker_core::operations::{Actor, Answer, Operation, Refusal, policies};
 use warren_broker_core::shard::stream::{Start, StreamAnswer, StreamRequest};
 use warren_broker_core::topology::policy_change::{
-    Backlog, FilledTargets, PolicyChange, QueueImpact, Relation,
+    Backlog, FilledTargets, PolicyChange, QueueImpact, Relation, Warning,
 };
 use warren_broker_core::topology::{Queue, Topology};
 use warren_cluster::task::BoxFuture;
@@ -244,6 +244,39 @@ impl Survey {
             losing_alternate: self.losing_alternate,
         }
     }
+}
+
+/// The warning for a policy change that ends the order of a queue's groups. `before` is the
+/// topology without the change, and `row` is `None` for a deletion. The warning is also logged.
+pub async fn order_warning(
+    before: Arc<Topology>,
+    key: PolicyKey<'_>,
+    row: Option<PolicyRow>,
+) -> Option<String> {
+    before.vhost(key.vhost)?.policies().ordering().next()?;
+    let change = PolicyChange::new(&before, key, row)?;
+    let search = move || {
+        let began = Instant::now();
+        let queues = change.vhost().queues();
+        let mut queues = queues.take_while(|_| began.elapsed() < MATCHING_TIME_MAX);
+        let loses_order = |queue: &&Queue| {
+            let impact = change.impact(queue, || None);
+            impact.is_some_and(|it| it.warnings.contains(&Warning::LosesGroupOrder))
+        };
+        let first = queues.find(loses_order)?.name.to_text();
+        Some((first, queues.filter(loses_order).count()))
+    };
+    let (first, others) = warren_cluster::task::spawn_blocking(search).await.ok()??;
+    let queues = match others {
+        0 => format!("queue '{first}' no longer delivers its"),
+        _ => format!("queue '{first}' and {others} more no longer deliver their"),
+    };
+    let text = format!(
+        "{queues} current groups in order; only one policy applies to a queue, and a classic queue \
+         skips a policy that has delivery-limit"
+    );
+    tracing::warn!(vhost = key.vhost, policy = key.name, "{text}");
+    Some(text)
 }
 
 /// Predicts the effect of a proposal, and lists up to `limit` queues.

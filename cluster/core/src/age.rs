@@ -1,7 +1,8 @@
 //! The values at which a new cluster's counters begin.
 //!
-//! Tests begin with [`Age::TEN_YEARS`], so that all code meets numbers that do not fit into 32 bits.
-//! All nodes of a cluster must have the same age at every start, because replay depends on it.
+//! Tests begin with [`Age::TEN_YEARS`], so that all code meets numbers that do not fit into 32
+//! bits. All nodes of a cluster must have the same age at every start, because replay depends on
+//! it.
 
 use crate::ids::{Index, Term};
 use crate::rows::Version;

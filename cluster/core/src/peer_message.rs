@@ -2,7 +2,8 @@
 //!
 //! An envelope is a version byte, which includes an urgency bit, followed by length-prefixed
 //! messages. A shard's messages of one traffic class between two nodes may be lost, but are never
-//! reordered. Every kind of message is safe to resend. `packet` describes the headers before an envelope.
+//! reordered. Every kind of message is safe to resend. `packet` describes the headers before an
+//! envelope.
 //!
 //! Layout of a message, little endian: length u32 of the rest, kind u8, shard u32, then by kind:
 //! a replica's message; an entry; or words u64.

@@ -121,6 +121,22 @@ pub fn is_retransmitting(socket: RawFd) -> bool {
     info[2] > 0
 }
 
+/// For how long a TCP peer has not acknowledged anything, if TCP is resending bytes to it.
+#[must_use]
+pub fn unacknowledged_for(socket: impl AsFd) -> Duration {
+    // `tcpi_last_ack_recv` is the fifteenth word of `tcp_info`.
+    let mut info = [0_u32; 15];
+    let (socket, mut len) = (
+        socket.as_fd().as_raw_fd(),
+        size_of_val(&info) as libc::socklen_t,
+    );
+    let out = info.as_mut_ptr().cast();
+    // SAFETY: the descriptor is open, and the call writes at most `len` bytes.
+    unsafe { libc::getsockopt(socket, libc::IPPROTO_TCP, libc::TCP_INFO, out, &raw mut len) };
+    let [_, _, retransmits, _] = info[0].to_ne_bytes();
+    Duration::from_millis(if retransmits > 0 { info[14].into() } else { 0 })
+}
+
 /// Whether the kernel holds bytes that it could not send, because the TCP peer's window is full.
 pub fn has_unsent_bytes(socket: impl AsFd) -> bool {
     let (socket, mut bytes): (_, libc::c_int) = (socket.as_fd().as_raw_fd(), 0);

@@ -66,6 +66,12 @@ pub fn is_retransmitting(_socket: RawFd) -> bool {
     false
 }
 
+/// Always zero, because POSIX does not reveal acknowledgements.
+#[must_use]
+pub fn unacknowledged_for(_socket: impl AsFd) -> Duration {
+    Duration::ZERO
+}
+
 /// POSIX cannot tell whether the kernel holds unsent bytes.
 pub fn has_unsent_bytes(_socket: impl AsFd) -> bool {
     false

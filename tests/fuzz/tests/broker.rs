@@ -403,6 +403,7 @@ fn input_from(bytes: &[u8; 4]) -> Input {
             holder,
             auto_ack: first % 2 == 0,
             token,
+            ignores_throttle: false,
         },
         4 => Input::Purge {
             queue,

@@ -443,6 +443,12 @@ impl Node {
         self.send_to_all_sessions(&Event::Close { text });
     }
 
+    /// Asks all clients to disconnect, once they have finished their messages of ordered groups.
+    pub(crate) fn drain_clients(&mut self) {
+        let (text, millis) = (Arc::from("maintenance"), 60_000);
+        self.send_to_all_sessions(&Event::Finish { text, millis });
+    }
+
     fn send_to_all_sessions(&mut self, event: &Event) {
         for served in self.sessions.values_mut() {
             served.events.push_back(event.clone());

@@ -127,6 +127,7 @@ const BANS: &[Ban] = &[
         words: &[Word::CrateBut(
             "warren_cluster_core",
             &[
+                "age",
                 "batch",
                 "broken",
                 "cases",
@@ -136,13 +137,14 @@ const BANS: &[Ban] = &[
                 "read",
                 "rows",
                 "send_buffer",
+                "timing",
             ],
         )],
         within: &["broker/model/src/", "broker/core/src/"],
         except: &["broker/core/src/node/"],
         tests: Tests::Included,
-        why: "broker/model and broker/core may use only batch, broken, cases, ids, machine, \
-              packed_set, read, rows and send_buffer",
+        why: "broker/model and broker/core may use only age, batch, broken, cases, ids, machine, \
+              packed_set, read, rows, send_buffer and timing",
     },
     Ban {
         name: None,

@@ -22,10 +22,12 @@ const OPERATION_BYTES: u64 = 256 << 10;
 #[derive(clap::Args, Clone, Copy, Debug)]
 pub(crate) struct Speed {
     /// The volume's bandwidth in MB/s
-    #[arg(long, default_value_t = 125, value_name = "MB", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, default_value_t = 125, value_name = "MB")]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) bandwidth: u32,
     /// The volume's operations per second
-    #[arg(long, default_value_t = 3000, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, default_value_t = 3000, value_name = "N")]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) iops: u32,
     /// The time that each request takes in addition, in microseconds
     #[arg(long = "latency-us", default_value_t = 600, value_name = "US")]

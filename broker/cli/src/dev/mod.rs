@@ -9,6 +9,7 @@
 //!   closed.
 
 mod control;
+mod demo;
 mod nodes;
 mod readiness;
 mod signals;
@@ -33,7 +34,6 @@ const OFFSET_MAX: i64 = 65_535 - 25_671 - NODES_MAX as i64;
 const POLL: Duration = Duration::from_millis(100);
 /// The time limit for child processes to exit after SIGTERM.
 const STOP_LIMIT: Duration = Duration::from_secs(60);
-const DEMO_RESTART_DELAY: Duration = Duration::from_secs(3);
 
 /// Run a cluster on this machine until Ctrl-C.
 #[derive(clap::Args)]
@@ -113,7 +113,7 @@ async fn serve(arguments: &Arguments) -> anyhow::Result<i32> {
     let settled = readiness::wait(nodes.endpoints());
     let mut settled = std::pin::pin!(settled);
     let mut ready = false;
-    let mut demo = std::pin::pin!(demo(nodes.endpoints()));
+    let mut demo = std::pin::pin!(demo::run(nodes.endpoints()));
     loop {
         tokio::select! {
             () = signals.end() => break,
@@ -140,18 +140,6 @@ async fn serve(arguments: &Arguments) -> anyhow::Result<i32> {
     }
     say("stopping");
     stop(&mut nodes, &mut signals).await
-}
-
-/// Runs the sample workload forever, and moves to the next node after a failure.
-async fn demo(nodes: Vec<readiness::NodeAddress>) {
-    for node in nodes.iter().cycle() {
-        if let Err(error) = warren_perf::demo::run(node.amqp).await {
-            warn(&format!(
-                "the demo workload failed and will restart: {error:#}"
-            ));
-        }
-        tokio::time::sleep(DEMO_RESTART_DELAY).await;
-    }
 }
 
 /// Prints a line. A closed output is ignored, because the nodes must still be supervised.

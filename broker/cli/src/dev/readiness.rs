@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use tokio::time::timeout;
+use tonic::transport::Channel;
 use warren_cluster::grpc;
 use warren_cluster::tls::{self, Files};
 
@@ -21,6 +22,16 @@ pub(super) struct NodeAddress {
     pub(super) address: String,
     pub(super) amqp: SocketAddr,
     pub(super) data: PathBuf,
+}
+
+impl NodeAddress {
+    /// Connects to the admin API. Returns `None` while the node does not respond.
+    pub(super) async fn connect(&self) -> Option<Channel> {
+        let keys = Files::new(&self.data).admin().ok().flatten()?;
+        let dial = tls::admin_client(&keys).ok()?;
+        let addresses = std::slice::from_ref(&self.address);
+        grpc::connect(addresses, &dial, LIMIT).await.ok()
+    }
 }
 
 /// Waits until one node reports that all of `nodes` are reachable and every shard has its replicas,
@@ -56,10 +67,7 @@ fn is_settled(status: &proto::ClusterStatusResponse, nodes: usize) -> bool {
 
 /// `None` while the node does not respond.
 async fn status_of(node: &NodeAddress) -> Option<proto::ClusterStatusResponse> {
-    let keys = Files::new(&node.data).admin().ok().flatten()?;
-    let dial = tls::admin_client(&keys).ok()?;
-    let channel = grpc::connect(std::slice::from_ref(&node.address), &dial, LIMIT).await;
-    let mut client = ClusterClient::new(channel.ok()?);
+    let mut client = ClusterClient::new(node.connect().await?);
     let status = client.cluster_status(proto::ClusterStatusRequest {}).await;
     Some(status.ok()?.into_inner())
 }

@@ -114,9 +114,10 @@ pub(super) async fn run(verb: Action, call: &Call) -> Result<()> {
                 priority: it.priority,
                 definition: it.definition,
             });
-            policies
+            let set = policies
                 .set_policy(proto::SetPolicyRequest { policy })
                 .await?;
+            crate::output::warnings(&set.get_ref().warnings);
         }
         Action::ClearPolicy { name } | Action::ClearOperatorPolicy { name } => {
             out.banner(format!("Clearing policy {name:?} on vhost {vhost:?}"));
@@ -125,7 +126,7 @@ pub(super) async fn run(verb: Action, call: &Call) -> Result<()> {
                 name,
                 operator,
             };
-            policies.clear_policy(request).await?;
+            crate::output::warnings(&policies.clear_policy(request).await?.get_ref().warnings);
         }
         Action::ListPolicies | Action::ListOperatorPolicies => {
             out.banner(format!("Listing policies for vhost {vhost:?}"));

@@ -30,6 +30,7 @@ pub struct Channels {
     pub default_global_prefetch: u16,
     pub delivery_limit_counts_nack: bool,
     pub stuck_consumer_seconds: u64,
+    pub worker_finish_seconds: u64,
     /// The default of the queue leader locator is `client-local` instead of `balanced`.
     pub queues_are_client_local: bool,
     /// An interceptor is enabled if it is `Some`. The value says whether it overwrites.
@@ -138,6 +139,15 @@ pub(super) const SECTION: Section = Section {
                     &mut c.channels.stuck_consumer_seconds,
                 )
             }),
+        key("warren.worker_finish_seconds")
+            .default("20s")
+            .unit(Unit::Seconds)
+            .about(
+                "How long a drain waits for workers to acknowledge their messages of \
+                 [ordered groups](groups.md#maintenance). A shutdown waits for at most three \
+                 eighths of `warren.shutdown_timeout`.",
+            )
+            .sets(|c, v| put(integer(v, 0, 3600), &mut c.channels.worker_finish_seconds)),
         key("default_consumer_prefetch")
             .default("0")
             .about("The prefetch count per consumer if `basic.qos` is not used. 0 means no limit.")

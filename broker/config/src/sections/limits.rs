@@ -5,7 +5,7 @@ use warren_broker_model::topology::object_limits::ObjectLimits;
 
 use crate::keys::{Section, key, put};
 use crate::units::Unit;
-use crate::values::integer_or_infinity;
+use crate::values::{boolean, integer_or_infinity};
 
 /// `None` means unlimited.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -101,6 +101,10 @@ pub(super) const SECTION: Section = Section {
             .default("infinity")
             .about("Declarations per second of each connection.")
             .sets(|c, v| rate(v, Quota::Declarations, &mut c.limits.quotas.connection)),
+        key("warren.quotas.connection.replaced_by_user")
+            .default("false")
+            .about("If a user has its own rate, that rate of each connection does not apply to it.")
+            .sets(|c, v| put(boolean(v), &mut c.limits.quotas.is_replaced_by_user)),
         key("tcp_listen_options.backlog")
             .about("The accept backlog of AMQP listeners. Default: 4096.")
             .sets(|c, v| put(limit(v), &mut c.limits.tcp.backlog)),

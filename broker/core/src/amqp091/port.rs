@@ -82,6 +82,7 @@ impl ClientSession for AmqpSession {
         fn trust(identity: Identity);
         fn note_paused_read(now: Instant);
         fn defers_end_of_input() -> bool;
+        fn overdraw_rates_from(at: Instant);
         fn discard_input(input: &[u8]);
         fn take_login() -> Option<Box<LoginRequest>>;
         fn take_reply_consumers() -> Option<Vec<(u16, u64)>>;
@@ -97,7 +98,8 @@ impl ClientSession for AmqpSession {
         fn timeout() -> Option<Instant>;
         fn has_timed_work() -> bool;
         fn wants_read() -> bool;
-        fn holds_input() -> bool;
+        fn waits_for_rate() -> bool;
+        fn silence_millis_max() -> u64;
         fn unconfirmed_batches() -> Vec<UnconfirmedBatch>;
         fn is_end_awaited(env: &Env<'_>) -> bool;
         fn last_published_queue() -> QueueId;

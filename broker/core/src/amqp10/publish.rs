@@ -19,6 +19,7 @@ use crate::client::Client;
 use crate::definitions::limits::NAME_BYTES_MAX;
 use crate::discards::Discard;
 use crate::endpoint::context::StepContext;
+use crate::endpoint::flow::quotas::Stores;
 use crate::endpoint::producer::Publish;
 use crate::endpoint::rejections::Rejection;
 use crate::exception::Exception;
@@ -203,17 +204,24 @@ impl Receiver {
             mandatory: !delivery.is_settled,
             unreachable: false,
             native: parts.native,
+            stores: Stores::OnlyCopies,
         };
-        if client.wire.alarm_allowance == 0
-            || client.options.alarm_bytes.load(Relaxed) >= NODE_ALARM_BYTES_MAX
+        // A shovel waits instead, because its later messages could pass the refused one.
+        if !delivery.is_settled
+            && !client.wire.is_own_client
+            && let Some(text) = client
+                .endpoint
+                .refuse_if_vhost_is_full(&publish, properties, cx)
         {
-            Stop::wait_unless(client.may_start_publish(&publish, properties, cx))?;
-        } else {
-            Stop::wait_unless(client.may_publish_despite_alarm(&publish, properties, cx))?;
-            let size = (body.len() + publish.native.len()).max(MESSAGE_BYTES_MIN);
-            client.wire.alarm_allowance = client.wire.alarm_allowance.saturating_sub(size);
-            client.options.alarm_bytes.fetch_add(size, Relaxed);
+            client
+                .endpoint
+                .count_rejected(Rejection::NotStored, 1, &text);
+            let fault = Fault::new(condition::RESOURCE_LIMIT_EXCEEDED, text);
+            let ids = (delivery.id, delivery.id);
+            write_disposition(state.session, ids, rejected(fault.error()), client.out());
+            return Ok(());
         }
+        await_admission(&publish, (properties, body), client, cx)?;
         // The delivery id serves as the confirm number, so an outcome needs no lookup.
         let seq = (!delivery.is_settled).then_some(u64::from(delivery.id));
         state
@@ -410,19 +418,6 @@ impl Amqp10Session {
             return Ok(());
         }
         let (buffers, client) = (&mut self.scratch.publish, &mut self.client);
-        // A shovel waits instead, because its later messages could pass the refused one.
-        if !delivery.is_settled
-            && !client.wire.is_own_client
-            && let Some(text) = client.endpoint.refuse_if_vhost_is_full(cx.now)
-        {
-            client
-                .endpoint
-                .count_rejected(Rejection::NotStored, 1, &text);
-            let fault = Fault::new(condition::RESOURCE_LIMIT_EXCEEDED, text);
-            write_disposition(session, ids, rejected(fault.error()), client.out());
-            state.use_credit(1);
-            return Ok(());
-        }
         match receiver.publish(state, (delivery, &sections), buffers, client, cx) {
             Err(Stop::Link(fault)) if !delivery.is_settled && keeps_link(receiver, &fault) => {
                 count_invalid(&fault, client);
@@ -452,4 +447,25 @@ fn keeps_link(receiver: &Receiver, fault: &Fault) -> bool {
 fn without_leading_null(request: &[u8]) -> &[u8] {
     const NULL_BODY: &[u8] = &[0x00, 0x53, 0x77, 0x40];
     request.strip_prefix(NULL_BODY).unwrap_or(request)
+}
+
+/// Lets a publish pass flow control. During an alarm, it uses up the credit that was granted
+/// before.
+#[inline]
+fn await_admission(
+    publish: &Publish<'_>,
+    (properties, body): (Properties<'_>, &[u8]),
+    client: &mut Client<Shared>,
+    cx: &mut StepContext<'_, '_>,
+) -> Result<(), Stop> {
+    if client.wire.alarm_allowance == 0
+        || client.options.alarm_bytes.load(Relaxed) >= NODE_ALARM_BYTES_MAX
+    {
+        return Stop::wait_unless(client.may_start_publish(publish, properties, cx));
+    }
+    Stop::wait_unless(client.may_publish_despite_alarm(publish, properties, cx))?;
+    let size = (body.len() + publish.native.len()).max(MESSAGE_BYTES_MIN);
+    client.wire.alarm_allowance = client.wire.alarm_allowance.saturating_sub(size);
+    client.options.alarm_bytes.fetch_add(size, Relaxed);
+    Ok(())
 }

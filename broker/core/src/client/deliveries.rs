@@ -11,6 +11,7 @@ use super::{Admission, Client, Outbox};
 use crate::discards::Discard;
 use crate::dispatch::reply_address::ReplyAddress;
 use crate::dispatch::settle::single;
+use crate::endpoint::Endpoint;
 use crate::endpoint::consumer::Consumers;
 use crate::endpoint::consumer::deliver::{DeliverySink, Written};
 use crate::endpoint::context::StepContext;
@@ -48,6 +49,10 @@ pub(crate) enum Outgoing {
 
 /// Writes deliveries in the format of a protocol.
 pub(crate) trait Encoder {
+    /// Precedes each run of messages for the consumer with this number.
+    #[inline(always)]
+    fn begin(&mut self, _number: u32, _endpoint: &Endpoint, _cx: &StepContext<'_, '_>) {}
+
     /// Decides how the next message of a consumer is delivered.
     #[inline(always)]
     fn admit(&mut self, _consumer_tag: &[u8], _next: &Delivered) -> Admission {
@@ -156,6 +161,9 @@ impl<P> Client<P> {
                 let held = consumers.held.get_or_insert_default();
                 held.stops_all |= matches!(written, Written::Held);
                 held.deliveries.push_back((number, messages));
+                if matches!(written, Written::PrefetchReached) {
+                    self.watch_busy_channels(cx.now);
+                }
             }
         }
     }
@@ -168,6 +176,7 @@ impl<P> Client<P> {
         encoder: &mut impl Encoder,
         cx: &mut StepContext<'_, '_>,
     ) -> Written {
+        encoder.begin(number, &self.endpoint, cx);
         let mut sink = OutboxSink {
             outbox: &mut self.outbox,
             bytes_max: self.options.outbox_bytes,

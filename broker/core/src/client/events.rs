@@ -65,6 +65,7 @@ pub(super) fn handle_event(session: &mut impl Handler, event: Event, cx: &mut St
             read_ahead::publish_overtaken(session, cx);
             force_close(session, &text, cx);
         }
+        Event::Finish { text, millis } => client.begin_finish(text, millis, cx),
         Event::Deleted(deletions) => {
             // The handshake checks the user and the vhost itself.
             if client.login.is_some()
@@ -158,7 +159,9 @@ fn handle_effect<H: Handler>(session: &mut H, effect: Effect, cx: &mut StepConte
         Effect::Deliver {
             number, messages, ..
         } => {
-            if let Some(shard) = holders.get(number).map(|it| it.shard) {
+            if let Some(shard) = holders.get(number).map(|it| it.shard)
+                && !client.is_finishing(number)
+            {
                 client.count_unwritten(shard, &messages, cx);
                 client.queue_messages(number, messages);
             }

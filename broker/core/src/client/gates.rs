@@ -81,7 +81,7 @@ impl<P> Client<P> {
         properties: Properties<'_>,
         cx: &mut StepContext<'_, '_>,
     ) -> bool {
-        if self.endpoint.must_block_publish(cx) {
+        if self.endpoint.must_block_publish(publish, properties, cx) {
             self.endpoint.block_publish(cx);
             return false;
         }

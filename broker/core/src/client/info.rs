@@ -193,7 +193,7 @@ pub(super) fn snapshot(session: &impl Handler) -> SessionInfo {
         realm: principal.realm().cloned(),
         is_websocket: client.is_websocket,
         state: state(session),
-        blocked_reason: endpoint.flow.reason.clone(),
+        blocked_reason: reason(session),
         heartbeat: client.heartbeat.seconds(),
         ..SessionInfo::closed(endpoint.peer, user, vhost)
     };
@@ -203,6 +203,17 @@ pub(super) fn snapshot(session: &impl Handler) -> SessionInfo {
     }
     session.describe(&mut info);
     info
+}
+
+/// Why the connection is blocked or slowed.
+fn reason(session: &impl Handler) -> Option<Box<str>> {
+    let endpoint = &session.client().endpoint;
+    let slowed = || match endpoint.publisher.full() {
+        Some(full) => Some(format!("{full} is full")),
+        None => endpoint.slowing_quota(),
+    };
+    let told = endpoint.flow.reason.clone();
+    told.or_else(|| slowed().map(Into::into))
 }
 
 fn state(session: &impl Handler) -> State {

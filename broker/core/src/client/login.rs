@@ -417,6 +417,7 @@ impl<P> Client<P> {
                 is_internal: false,
                 is_operator: is_trusted,
                 is_move: is_trusted,
+                is_transfer: false,
             },
         });
         self.endpoint.find_quotas(topology);

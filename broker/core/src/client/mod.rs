@@ -9,10 +9,12 @@
 //! - a protocol never decides a login or a permission itself.
 
 mod attempt;
+mod busy_channels;
 mod channel;
 pub(crate) mod channel_limit;
 mod deliveries;
 mod events;
+mod finish;
 mod gates;
 mod handler;
 mod heartbeat;
@@ -96,6 +98,9 @@ pub struct Client<P = ()> {
     login: Option<Box<Admitted>>,
     event_state: Option<Box<EventState>>,
     pause: Option<Box<DeliveryPause>>,
+    finish: Option<Box<finish::Finish>>,
+    /// When to look for deliveries that wait for a busy channel.
+    busy_check: Option<Instant>,
     lookups: Option<Box<Lookups>>,
     read_ahead: Option<Box<ReadAhead>>,
     /// The bytes of all [`Outgoing::Reply`] entries, which no credit window limits.
@@ -138,6 +143,8 @@ impl Client {
             login: None,
             event_state: None,
             pause: None,
+            finish: None,
+            busy_check: None,
             lookups: None,
             read_ahead: None,
             reply_bytes: 0,
@@ -166,6 +173,8 @@ impl Client {
             login: self.login,
             event_state: self.event_state,
             pause: self.pause,
+            finish: self.finish,
+            busy_check: self.busy_check,
             lookups: self.lookups,
             read_ahead: self.read_ahead,
             reply_bytes: self.reply_bytes,

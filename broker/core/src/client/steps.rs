@@ -7,8 +7,8 @@ use warren_cluster_core::ids::Instant;
 
 use super::lifecycle::poll_drain;
 use super::{
-    Handler, Lifecycle as _, Outbox, Phase, SessionInfo, Traced, events, gates, info, operations,
-    read_ahead, timers,
+    Handler, Lifecycle as _, Outbox, Phase, SessionInfo, Traced, events, finish, gates, info,
+    operations, read_ahead, timers,
 };
 use crate::auth::identity::Identity;
 use crate::auth::{LoginRequest, LoginSource};
@@ -65,13 +65,20 @@ pub trait ClientSession: Any + Send {
     /// not count as silent then, because its heartbeats may be waiting in the socket.
     fn note_paused_read(&mut self, now: Instant);
 
-    /// Tells the session that the client has closed its socket. If this returns true, earlier input
-    /// is still waiting, and the driver must keep the connection and read again later.
+    /// Tells the session that the driver has read the end of the input. Returns whether consumed
+    /// input still waits, for flow control or for an earlier request of its channel. The driver
+    /// then keeps the connection for a limited time.
     fn defers_end_of_input(&mut self) -> bool;
 
-    /// Whether consumed input still waits for an earlier request of its channel. If the client has
-    /// closed its socket, the driver keeps the connection for a limited time.
-    fn holds_input(&self) -> bool;
+    /// Tells the session that the client has disconnected. From `at` on, its remaining publishes
+    /// become a debt instead of waiting for a rate.
+    fn overdraw_rates_from(&mut self, at: Instant);
+
+    /// Whether the next publish waits for a rate.
+    fn waits_for_rate(&self) -> bool;
+
+    /// The time for which the client may be silent, or 0 if it has no heartbeats.
+    fn silence_millis_max(&self) -> u64;
 
     /// Whether other clients may be waiting for the end of this connection, because it has a
     /// consumer, a delivery, an exclusive queue or a will, or because it counts towards a limit.
@@ -239,11 +246,19 @@ impl<H: Handler> ClientSession for H {
 
     fn defers_end_of_input(&mut self) -> bool {
         self.client_mut().stop_read_ahead(true);
-        self.client().has_deferred()
+        self.client().has_deferred() || self.client().buffered.held_bytes > 0 && self.is_busy()
     }
 
-    fn holds_input(&self) -> bool {
-        self.client().buffered.held_bytes > 0 && self.is_busy()
+    fn overdraw_rates_from(&mut self, at: Instant) {
+        self.client_mut().endpoint.overdraw_rates_from(at);
+    }
+
+    fn waits_for_rate(&self) -> bool {
+        self.client().endpoint.waits_for_rate()
+    }
+
+    fn silence_millis_max(&self) -> u64 {
+        self.client().heartbeat.silence_max_ms()
     }
 
     fn is_end_awaited(&self, env: &Env<'_>) -> bool {
@@ -367,6 +382,7 @@ impl<H: Handler> ClientSession for H {
 
 /// Submits everything that the call has left pending.
 fn end_step(session: &mut impl Handler, cx: &mut StepContext<'_, '_>) {
+    finish::poll(session, cx);
     if session.client().delayed_until().is_some() && !session.client().is_open() {
         operations::start_delayed(session, cx);
         poll_drain(session, cx);

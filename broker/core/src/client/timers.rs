@@ -7,9 +7,12 @@ use warren_cluster_core::ids::Instant;
 use super::heartbeat::Due;
 use super::lifecycle::poll_drain;
 use super::login::{self, Stage};
-use super::{Cause, Client, Handler, Lifecycle as _, Phase, operations, read_ahead, review};
+use super::{
+    Cause, Client, Handler, Lifecycle as _, Phase, busy_channels, operations, read_ahead, review,
+};
 use crate::endpoint::context::StepContext;
 use crate::endpoint::flow::earliest;
+use crate::protocol::Protocol;
 
 /// Unused memory is freed after the session has been idle for this long.
 const TRIM_AFTER_MS: u64 = 5_000;
@@ -26,6 +29,7 @@ pub(super) fn next(session: &impl Handler) -> Option<Instant> {
                 own,
                 earliest(client.read_ahead_at(), client.delayed_until()),
             );
+            let own = earliest(own, earliest(client.finish_deadline(), client.busy_check));
             earliest(earliest(own, client.endpoint.timeout()), session.deadline())
         }
         Phase::Handshake(login) => Some(login.deadline),
@@ -68,6 +72,7 @@ pub(super) fn run(session: &mut impl Handler, cx: &mut StepContext<'_, '_>) {
         Phase::Open => {
             session.client_mut().poll_read_ahead(now);
             review::poll(session, cx);
+            busy_channels::poll(session, cx);
             poll_heartbeat(session, cx);
             poll_definitions(session, cx);
             check_waits(session, cx);
@@ -100,14 +105,22 @@ fn poll_definitions(session: &mut impl Handler, cx: &mut StepContext<'_, '_>) {
 }
 
 fn poll_heartbeat<H: Handler>(session: &mut H, cx: &mut StepContext<'_, '_>) {
-    // Some clients send no heartbeats while they are blocked, even if those would be read.
-    let is_stalled =
-        session.client().is_paused() || session.is_stalled() && !read_ahead::may_read(session);
+    let is_unread = session.is_stalled() && !read_ahead::may_read(session);
     let client = session.client_mut();
-    if is_stalled {
+    // Some AMQP clients send no heartbeats while they are blocked, even if those would be read.
+    if is_unread || client.is_paused() && client.protocol != Protocol::Mqtt {
         // The client is not considered silent while reading is paused, because its heartbeats may
         // be waiting in the socket.
         client.heartbeat.received(cx.now);
+    }
+    // A ping may be behind minutes of publishes. A third of the silence is half a keep-alive.
+    if let (Protocol::Mqtt, true, interval @ 1..) = (
+        client.protocol,
+        is_unread,
+        client.heartbeat.silence_max_ms() / 3,
+    ) && client.endpoint.take_due_answer(interval, cx.now)
+    {
+        client.send_heartbeat(H::HEARTBEAT, cx.now);
     }
     match client.heartbeat.due(cx.now) {
         Due::Nothing => {}

@@ -11,7 +11,7 @@ use warren_cluster_core::ids::ShardId;
 use warren_cluster_core::machine::CheckPage;
 use warren_cluster_core::rows::{Change, Transaction, Version};
 
-use crate::definitions::{QueueRow, RowStore, Tombstone, kind, mqtt};
+use crate::definitions::{ParameterKey, Pause, QueueRow, RowStore, Tombstone, kind, mqtt};
 use crate::ids::QueueId;
 use crate::shard::input::{Input, QueueConfig};
 use crate::topology::{Queue, Topology};
@@ -36,6 +36,21 @@ pub fn reconcile(
 ) -> Vec<(ShardId, Input)> {
     let mut inputs = Vec::new();
     for change in changes {
+        if change.row.kind == kind::PARAMETER
+            && let Some(paused) = ParameterKey::decode(&change.row.key)
+                .ok()
+                .and_then(Pause::queue_of)
+            && let Some(queue) = topology.queue(paused)
+        {
+            let config = config(topology, queue);
+            inputs.push((
+                queue.row.shard,
+                Input::Configure {
+                    queue: paused,
+                    config,
+                },
+            ));
+        }
         let Some(value) = &change.value else {
             continue;
         };

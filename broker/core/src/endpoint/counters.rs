@@ -12,11 +12,11 @@ use warren_protocol::ShortString;
 
 use super::consumer::Consumers;
 use super::consumer::holders::HolderTable;
-use super::producer::{Producer, Publish};
+use super::producer::Producer;
 use super::rejections::{Applicant, Rejected};
 use super::{Endpoint, short};
 use crate::definitions::QueueKind;
-use crate::discards::{Discard, Discards};
+use crate::discards::Discards;
 use crate::ids::QueueId;
 
 /// The upper bounds of RabbitMQ's body size buckets. One more bucket counts larger bodies.
@@ -259,7 +259,7 @@ pub struct ConsumerInfo {
 impl Producer {
     /// Counts a publish that is routed to this many queues.
     #[inline(always)]
-    pub(crate) fn count_publish(
+    pub(super) fn count_publish(
         &mut self,
         exchange: &[u8],
         body: &[u8],
@@ -277,25 +277,6 @@ impl Producer {
         traffic[Count::PublishConfirm] += u64::from(self.wants_confirms);
         traffic[Count::Routed] += queues as u64;
         traffic
-    }
-
-    /// Counts an unroutable publish, which is either returned or discarded.
-    #[cold]
-    pub(crate) fn count_unroutable(
-        &mut self,
-        publish: &Publish<'_>,
-        body: &[u8],
-        is_returned: bool,
-        endpoint: &mut Endpoint,
-    ) {
-        let count = match is_returned {
-            true => Count::ReturnUnroutable,
-            false => Count::DropUnroutable,
-        };
-        self.count_publish(publish.exchange, body, 0)[count] += 1;
-        if !is_returned && !publish.unreachable {
-            endpoint.counters().discards[Discard::Unroutable] += 1;
-        }
     }
 
     /// Counts positive confirms that were sent to the client.

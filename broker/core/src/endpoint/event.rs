@@ -61,6 +61,9 @@ pub enum Event {
     Blocked(Option<Arc<str>>),
     /// The server closes the connection: 320 CONNECTION_FORCED with this text.
     Close { text: Arc<str> },
+    /// Like [`Self::Close`], but the client first gets up to `millis` to acknowledge its messages
+    /// of ordered groups.
+    Finish { text: Arc<str>, millis: u64 },
     /// Closes the connection if it uses one of these vhosts or users. It is sent to every session
     /// of the node.
     Deleted(Arc<[Deletion]>),

@@ -37,6 +37,7 @@ use crate::auth::subject::Subject;
 use crate::definitions::QueueKind;
 use crate::definitions::RowStore;
 use crate::dispatch::work::Work;
+use crate::endpoint::flow::quotas::Stores;
 use crate::exception::Exception;
 use crate::ids::{SessionId, Token};
 use crate::message;
@@ -183,6 +184,7 @@ impl InternalSession {
                 is_internal: true,
                 is_operator: login.user.is_none(),
                 is_move: login.is_move,
+                is_transfer: false,
             },
             external: login
                 .user
@@ -246,6 +248,12 @@ impl InternalSession {
     pub fn is_stopped(&self) -> bool {
         let it = &self.endpoint;
         (it.flow.alarm.is_some() || it.quota_timeout().is_some()) && it.publisher.newest().is_none()
+    }
+
+    /// Marks the session as one end of an operator's move within the vhost. Its gets ignore pauses
+    /// and delivery rates, and its publishes have the space of a worker.
+    pub fn begin_transfer(&mut self) {
+        self.endpoint.principal.exemptions.is_transfer = true;
     }
 
     /// The time at which the rates allow the next publish, if that is within the next second.
@@ -363,23 +371,28 @@ impl InternalSession {
     fn must_wait(&mut self, request: &Request, cx: &mut StepContext<'_, '_>) -> bool {
         let (endpoint, lookups) = (&mut self.endpoint, &self.producer.lookups);
         let node = match request {
-            Request::Publish { .. } if endpoint.must_block_publish(cx) => {
-                endpoint.block_publish(cx);
-                return true;
-            }
             Request::Get { .. } if cx.is_stale() => {
                 endpoint.block_request(cx);
                 return true;
             }
             Request::Publish { message, .. } => {
                 let key = message.routing_key.as_bytes();
+                let properties = Properties::from_raw(&message.properties);
+                let publish = Publish {
+                    exchange: message.exchange.as_bytes(),
+                    routing_key: key,
+                    ..Publish::default()
+                };
+                if endpoint.must_block_publish(&publish, properties, cx) {
+                    endpoint.block_publish(cx);
+                    return true;
+                }
                 if endpoint.awaits_import(message.exchange.as_bytes(), cx) {
                     return true;
                 }
                 if !endpoint.names_queue(message.exchange.as_bytes(), cx) {
                     return false;
                 }
-                let properties = Properties::from_raw(&message.properties);
                 lookups
                     .node_to_query(key, endpoint, cx)
                     .or_else(|| lookups.node_to_query_for_cc(properties, endpoint, cx))
@@ -414,6 +427,7 @@ impl InternalSession {
             mandatory: true,
             native: &message.native,
             unreachable,
+            stores: Stores::OnlyCopies,
         };
         endpoint.check_size(body.len() as u64)?;
         let rewritten = endpoint.validate(&publish, properties, None, cx)?;
@@ -514,7 +528,7 @@ impl InternalSession {
                 self.endpoint.clear_alarm();
             }
             Event::LimitAdded => self.endpoint.find_quotas(cx.env.topology),
-            Event::Close { text } => return Err(forced(&text)),
+            Event::Close { text } | Event::Finish { text, .. } => return Err(forced(&text)),
             Event::Deleted(deletions) => {
                 if let Some(text) = self.endpoint.revoked_by(&deletions, cx) {
                     return Err(forced(&text));

@@ -43,6 +43,8 @@ pub(crate) struct Exemptions {
     pub(crate) is_operator: bool,
     /// The default exchange ignores `CC` and `BCC`, and interceptors do not run.
     pub(crate) is_move: bool,
+    /// See [`super::internal::InternalSession::begin_transfer`].
+    pub(crate) is_transfer: bool,
 }
 
 impl Principal {

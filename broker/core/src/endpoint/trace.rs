@@ -20,8 +20,9 @@ const DELIVER: &[u8] = b"deliver.";
 const TRACE: &[u8] = b"amq.rabbitmq.trace";
 
 impl Endpoint {
-    /// Traces a message that was routed to these queues.
-    pub(crate) fn trace_publish(
+    /// Traces a message that was routed to these queues, if the vhost is traced.
+    #[cold]
+    pub(super) fn trace_publish(
         &mut self,
         channel: u16,
         parts: &MessageParts<'_>,
@@ -29,6 +30,12 @@ impl Endpoint {
         cx: &mut StepContext<'_, '_>,
     ) {
         let topology = cx.env.topology;
+        if topology
+            .vhost(self.vhost_name())
+            .is_none_or(|it| !it.is_traced())
+        {
+            return;
+        }
         let queues = found.iter().filter_map(|to| topology.queue(to.queue));
         let queues: Vec<_> = queues.map(|queue| text(&queue.name)).collect();
         let headers = self.headers(channel, parts, cx);

@@ -20,6 +20,7 @@ use super::keys::{self, KEY_BYTES_MAX};
 use super::subscriptions::binding_key;
 use super::{MqttOptions, Terms};
 use crate::definitions::mqtt::{LEVEL_KEY_HEADER, level_key};
+use crate::endpoint::flow::quotas::Stores;
 use crate::endpoint::producer::Publish;
 use crate::message::amqp10::{self, CORRELATION_ID, RESPONSE_TOPIC};
 use crate::message::native::{AMQP_1_0, MqttPart};
@@ -188,6 +189,7 @@ impl Buffers {
             native: &self.native,
             mandatory: false,
             unreachable: false,
+            stores: Stores::OnlyCopies,
         }
     }
 

@@ -23,6 +23,7 @@ use crate::client::{Admission, Client, Encoder, Outbox};
 use crate::definitions::mqtt::addressed_client;
 use crate::discards::Discard;
 use crate::dispatch::mqtt::packet_id;
+use crate::endpoint::Endpoint;
 use crate::endpoint::consumer::Consumers;
 use crate::endpoint::consumer::deliver::parts;
 use crate::endpoint::context::StepContext;
@@ -93,6 +94,8 @@ pub(super) struct Deliverer<'a> {
     clock: fn() -> u64,
     /// The messages of queues wait.
     is_held: bool,
+    /// The current queue has ordered groups, which need an acknowledgement for each message.
+    is_ordered: bool,
     plan: Plan,
     not_subscribed: u64,
     too_large: u64,
@@ -119,6 +122,7 @@ impl MqttSession {
             unmatched: &mut self.unmatched,
             options: &self.options,
             clock: self.client.endpoint.options.clock,
+            is_ordered: false,
             plan: Plan::default(),
             not_subscribed: 0,
             too_large: 0,
@@ -164,6 +168,14 @@ impl MqttSession {
 }
 
 impl Encoder for Deliverer<'_> {
+    #[inline]
+    fn begin(&mut self, number: u32, endpoint: &Endpoint, cx: &StepContext<'_, '_>) {
+        self.is_ordered = endpoint.holders.get(number).is_some_and(|it| {
+            it.tag.as_bytes() != SESSION_TAG.as_bytes()
+                && endpoint.has_ordered_groups(it, cx.env.topology)
+        });
+    }
+
     #[inline]
     fn admit(&mut self, consumer_tag: &[u8], next: &Delivered) -> Admission {
         if self.is_held {
@@ -244,7 +256,8 @@ impl Deliverer<'_> {
         {
             match has_expired(&mut self.window.expiry_check, (tag, it.id), (self.clock)()) {
                 None => return Admission::Hold,
-                Some(true) => return self.plan_return(Verdict::Unsent),
+                // If the queue disagrees, the mark of a redelivery prevents a second return.
+                Some(true) => return self.plan_return(Verdict::Requeue { failed: false }),
                 Some(false) => {}
             }
         }
@@ -322,8 +335,12 @@ impl Deliverer<'_> {
         }
         self.not_subscribed += u64::from(!grant.is_matched && !is_retained);
         let has_flag = stored.native.as_ref().is_some_and(|it| it.retain);
+        let published = match source {
+            Source::Group(..) if self.is_ordered => stored.qos.max(QoS::AtLeastOnce),
+            _ => stored.qos,
+        };
         Ok(Plan {
-            qos: grant.qos.ok_or(Admission::Skip)?.min(stored.qos),
+            qos: grant.qos.ok_or(Admission::Skip)?.min(published),
             retain: has_flag
                 && (is_retained || grant.keeps_flag || native::is_restored(stored.parts.native)),
             payload_len: stored.parts.body.len(),

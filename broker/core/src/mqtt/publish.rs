@@ -18,7 +18,9 @@ use crate::client::Need;
 use crate::discards::Discard;
 use crate::dispatch::publish::ConfirmRun;
 use crate::endpoint::context::StepContext;
+use crate::endpoint::flow::quotas::Stores;
 use crate::endpoint::producer::PublishResult;
+use crate::endpoint::producer::accounting::Fate;
 use crate::endpoint::producer::confirms::Confirm;
 use crate::endpoint::rejections::Rejection;
 use crate::message;
@@ -98,14 +100,22 @@ impl MqttSession {
         if let Err(failure) = buffers.fill(publish, &origin) {
             return self.refuse(publish, failure, cx);
         }
-        if self.is_refused_by_quota(publish, cx) {
+        let properties = Properties::from_raw(&buffers.properties);
+        let mut address = buffers.address(&self.options);
+        address.stores = stores(publish);
+        let endpoint = &self.client.endpoint;
+        if endpoint.is_vhost_full()
+            && self.is_refusable(publish)
+            && let Some(text) = self
+                .client
+                .endpoint
+                .refuse_if_vhost_is_full(&address, properties, cx)
+        {
+            let endpoint = &mut self.client.endpoint;
+            endpoint.count_rejected(Rejection::NotStored, 1, &text);
             return self.answer_in_order(publish, Reason::QUOTA_EXCEEDED, cx);
         }
-        let properties = Properties::from_raw(&buffers.properties);
-        if !self
-            .client
-            .may_start_publish(&buffers.address(&self.options), properties, cx)
-        {
+        if !self.client.may_start_publish(&address, properties, cx) {
             return Ok(Handled::Later);
         }
         if buffers.has_long_key()
@@ -146,25 +156,11 @@ impl MqttSession {
         Ok(Handled::Now)
     }
 
-    /// Whether the vhost is full, and the acknowledgement can say so. A publish at QoS 2 waits
-    /// instead if it may repeat one that is already stored.
-    #[inline]
-    fn is_refused_by_quota(&mut self, publish: &Publish<'_>, cx: &StepContext<'_, '_>) -> bool {
-        if self.client.endpoint.quotas.is_some()
-            && self.is_v5()
-            && self.is_refusable(publish)
-            && let Some(text) = self.client.endpoint.refuse_if_vhost_is_full(cx.now)
-        {
-            self.client
-                .endpoint
-                .count_rejected(Rejection::NotStored, 1, &text);
-            return true;
-        }
-        false
-    }
-
+    /// Whether the acknowledgement can say that the vhost is full. A publish at QoS 2 waits instead
+    /// if it may repeat one that is already stored.
     fn is_refusable(&self, publish: &Publish<'_>) -> bool {
         match publish.qos {
+            _ if !self.is_v5() => false,
             QoS::AtMostOnce => false,
             QoS::AtLeastOnce => true,
             QoS::ExactlyOnce => {
@@ -265,12 +261,8 @@ impl MqttSession {
                 _ => store.publish_once(publish.id, &message, run, batches, cx.work),
             };
             producer.batches_end = producer.batches_end.max(batch + 1);
-            producer.count_publish(address.exchange, body, 1);
-            endpoint.charge_publish(&message, 1, cx.now);
+            producer.account(&message, Fate::Store, endpoint, cx);
             producer.use_credit_of_route(&address, properties, endpoint, cx);
-            if cx.vhost.is_some_and(|vhost| vhost.is_traced()) {
-                endpoint.trace_publish(CHANNEL, &message, &[], cx);
-            }
             PublishResult {
                 batches: 1,
                 ..PublishResult::default()
@@ -357,5 +349,13 @@ impl MqttSession {
         };
         self.channel.confirms.resolve(seq, confirm);
         self.handle_confirms(cx).map(|()| Handled::Now)
+    }
+}
+
+fn stores(publish: &Publish<'_>) -> Stores {
+    match publish.retain {
+        true if publish.payload.is_empty() => Stores::Deletion,
+        true => Stores::Message,
+        false => Stores::OnlyCopies,
     }
 }

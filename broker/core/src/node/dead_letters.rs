@@ -7,11 +7,13 @@ use warren_cluster_core::ids::ShardId;
 use warren_cluster_core::inbox::Input;
 
 use super::{Driver, LaneInput, Notice};
+use crate::definitions::{DefaultQuotas, Quota};
 use crate::discards::Discard;
 use crate::dispatch::dead_letters;
 use crate::dispatch::work::Ticket;
 use crate::event_exchange;
 use crate::ids::SessionId;
+use crate::quotas::{AppliedQuotas, Tier};
 use crate::shard::effect::{DeadMessage, Effect, OutgoingDeadLetter};
 use crate::shard::input;
 use crate::topology::Topology;
@@ -57,6 +59,29 @@ fn fresh<'a>(
 ) -> Option<&'a Topology> {
     let fetch = || driver.definitions_are_fresh().then(|| driver.topology());
     known.get_or_insert_with(fetch).as_ref()
+}
+
+/// Charges further copies of a dead message to its vhost. Returns false if they have to wait.
+fn admits_copies(
+    driver: &impl Driver,
+    topology: &Topology,
+    dead: &DeadMessage,
+    copies: u64,
+) -> bool {
+    let vhost = topology
+        .queue(dead.queue)
+        .and_then(|it| topology.vhost(&it.vhost));
+    let Some(vhost) = vhost.filter(|it| it.limits().quotas.limit(Quota::StoredBytes).is_some())
+    else {
+        return true;
+    };
+    let defaults = DefaultQuotas::default();
+    let quotas = AppliedQuotas::find(vhost.name(), None, topology, &defaults, driver.meters());
+    let has_space = quotas.has_space(Tier::BesideBacklog);
+    if has_space {
+        quotas.charge_copies(dead.message.len() as u64, copies);
+    }
+    has_space
 }
 
 /// Handles the effects and outcomes of one step that concern dead letters.
@@ -181,10 +206,20 @@ impl<'a> DeadLetterBatches<'a> {
         };
         let chunk_queues = driver.broadcast_chunk_queues();
         let route = self.router.route(topology, dead, chunk_queues);
-        if let input::Input::Route { to, .. } = &route {
-            self.routed_queues += to.iter().map(|it| it.1.len()).sum::<usize>();
+        let input::Input::Route { to, .. } = &route else {
+            return route;
+        };
+        let copies = to.iter().map(|it| it.1.len()).sum::<usize>();
+        self.routed_queues += copies;
+        // A single copy only replaces the dead message.
+        if copies <= 1 || admits_copies(driver, topology, dead, copies as u64 - 1) {
+            return route;
         }
-        route
+        input::Input::AwaitSpace {
+            queue: dead.queue,
+            message: dead.id,
+            route: Box::new(route),
+        }
     }
 
     fn succeed(&mut self, from: ShardId, batch: u32) {

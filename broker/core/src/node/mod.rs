@@ -58,6 +58,7 @@ use crate::endpoint::event::{Deletion, Event};
 use crate::event_exchange::ChangedPolicies;
 use crate::ids::SessionId;
 use crate::operations::cleanups::Cleanup;
+use crate::quotas::MeterDirectory;
 use crate::shard::command::broadcast::CHUNK_QUEUES;
 use crate::shard::effect::Effect;
 use crate::shard::input;
@@ -106,6 +107,9 @@ pub trait Driver {
     fn broadcast_chunk_queues(&self) -> usize {
         CHUNK_QUEUES
     }
+
+    /// The meters that the sessions of this node charge.
+    fn meters(&self) -> &dyn MeterDirectory;
 
     fn missed_copies(&mut self) -> impl DerefMut<Target = MissedCopies>;
 

@@ -22,6 +22,7 @@ pub mod mqtt_leftovers;
 pub mod mutes;
 pub mod orphans;
 pub mod parameters;
+pub mod pauses;
 mod permissions;
 pub mod policies;
 mod propagation;

@@ -5,8 +5,8 @@ use warren_cluster_core::rows::{Precondition, Transaction, Write};
 
 use super::Refusal;
 use super::users::check_name;
-use crate::definitions::policy_settings::SettingError;
-use crate::definitions::{PolicyKey, PolicyRow, VhostKey};
+use crate::definitions::policy_settings::{SettingError, has_ordered_groups, has_upstream};
+use crate::definitions::{PolicyKey, PolicyRow, VhostKey, delivery_rate};
 use crate::topology::Topology;
 use crate::topology::new_policies::{Validator, holding_queue};
 
@@ -26,6 +26,8 @@ pub fn set(
     let Some(vhost) = topology.vhost(key.vhost) else {
         return Err(Refusal::NotFound(format!("no vhost '{}'", key.vhost)));
     };
+    let existing = vhost.policies().get(key.kind, key.name);
+    check_new_settings(topology, existing.map(|it| &it.row), policy)?;
     let mut transaction = holding_queue(Some(vhost), key.vhost, policy, shard).unwrap_or_default();
     let vhost = VhostKey { name: key.vhost };
     transaction
@@ -48,6 +50,29 @@ fn check(topology: &Topology, key: PolicyKey<'_>, policy: &PolicyRow) -> Result<
         }
         Err(SettingError::NotSupported(text)) => Err(Refusal::Invalid(text)),
     }
+}
+
+/// Refuses settings that cannot keep their promise. An import accepts them, and so does a policy
+/// that already has them, so that backups and existing scripts keep working.
+fn check_new_settings(
+    topology: &Topology,
+    existing: Option<&PolicyRow>,
+    policy: &PolicyRow,
+) -> Result<(), Refusal> {
+    let federates_groups =
+        |it: &PolicyRow| has_ordered_groups(&it.definition) && has_upstream(&it.definition);
+    if federates_groups(policy) && !existing.is_some_and(federates_groups) {
+        return Err(Refusal::Invalid(
+            "ordered groups cannot be combined with queue federation, because the workers of both \
+             queues would process one group at the same time; move the messages with a shovel, or \
+             set group-mode to 'fair'"
+                .to_owned(),
+        ));
+    }
+    if policy.definition.get(delivery_rate::KEY).is_some() {
+        super::pauses::check_version(topology, delivery_rate::KEY)?;
+    }
+    Ok(())
 }
 
 /// Deletes a policy.

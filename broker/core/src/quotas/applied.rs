@@ -7,9 +7,10 @@ use warren_cluster_core::broken;
 use warren_cluster_core::ids::Instant;
 
 use super::meter::Bucket;
-use super::{Meter, MeterDirectory, Tenant};
+use super::{Meter, MeterDirectory, Tenant, Tier};
 use crate::auth::subject::Subject;
-use crate::definitions::{DefaultQuotas, Quota, Quotas};
+use crate::definitions::{DefaultQuotas, Quota};
+use crate::ids::QueueId;
 use crate::shard::stored::MESSAGE_OVERHEAD_BYTES;
 use crate::topology::Topology;
 
@@ -50,11 +51,20 @@ impl AppliedQuotas {
     }
 
     /// Adds the connection's own rates, and keeps the meter that it had in `earlier`.
-    pub(crate) fn add_own(&mut self, quotas: &Quotas, earlier: Option<&Self>) {
+    pub(crate) fn add_own(&mut self, defaults: &DefaultQuotas, earlier: Option<&Self>) {
+        let mut quotas = defaults.connection;
+        for rate in Quota::RATES {
+            let mut owners = self.buckets(rate).filter(|it| it.1.limit() != 0);
+            if defaults.is_replaced_by_user
+                && owners.any(|it| matches!(it.0, Some(Tenant::User(_))))
+            {
+                quotas = quotas.with(rate, None);
+            }
+        }
         if quotas.apply() {
             let own = earlier.and_then(|all| all.0.iter().find(|it| it.0.is_none()));
             let own = own.cloned().unwrap_or_default();
-            own.1.set_limits(quotas);
+            own.1.set_limits(&quotas);
             self.0.push(own);
         }
     }
@@ -94,6 +104,11 @@ impl AppliedQuotas {
     pub(crate) fn charge_publish(&self, bytes: u64, queues: u64, now: Instant) {
         self.charge(Quota::Messages, 1, now);
         self.charge(Quota::Bytes, bytes, now);
+        self.charge_copies(bytes, queues);
+    }
+
+    /// Charges only the space of a message's copies.
+    pub(crate) fn charge_copies(&self, bytes: u64, queues: u64) {
         let queues = if broken!("quota_ignores_copies") {
             1
         } else {
@@ -130,23 +145,33 @@ impl AppliedQuotas {
     }
 
     /// Whether this node may store more for the vhost before the next measurement.
-    pub(crate) fn has_space(&self) -> bool {
-        self.0.iter().all(|it| it.1.has_space())
+    pub(crate) fn has_space(&self, tier: Tier) -> bool {
+        self.0.iter().all(|it| it.1.storage.has_space(tier))
     }
 
-    pub(crate) fn is_full(&self) -> bool {
-        self.0.iter().any(|it| it.1.reached_limit().is_some())
+    pub(crate) fn is_full(&self, tier: Tier) -> bool {
+        let mut meters = self.0.iter();
+        meters.any(|it| it.1.storage.reached_quota(tier).is_some())
     }
 
-    /// The reason to give to publishers, if the vhost is full.
-    pub(crate) fn full_text(&self) -> Option<String> {
+    /// The queues that hold much of the vhost's limit.
+    pub(crate) fn backlogs(&self) -> impl Iterator<Item = QueueId> {
+        self.0.iter().flat_map(|it| it.1.storage.backlogs())
+    }
+
+    /// Records that a publisher waits for a measurement.
+    pub(crate) fn note_slowed(&self) {
+        for (_, meter) in &self.0 {
+            meter.storage.has_slowed.store(true, Relaxed);
+        }
+    }
+
+    /// Names the vhost's limit on stored bytes, if it has one.
+    pub(crate) fn storage_text(&self) -> Option<String> {
         self.0.iter().find_map(|(tenant, meter)| {
-            let limit = meter.reached_limit()?;
-            let name = Quota::StoredBytes.name();
-            Some(format!(
-                "{name} ({limit}) of {} is reached",
-                tenant.as_ref()?
-            ))
+            let (name, limit) = (Quota::StoredBytes.name(), meter.storage.limit.load(Relaxed));
+            let tenant = tenant.as_ref().filter(|_| limit != 0)?;
+            Some(format!("{name} ({limit}) of {tenant}"))
         })
     }
 }

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use warren_cluster_core::ids::Instant;
 
+use super::storage::Storage;
 use crate::definitions::{Quota, Quotas};
 
 /// Rates count thousandths, so that ten nodes can share a rate of 1.
@@ -103,19 +104,6 @@ pub(super) fn scaled(value: u64, factor: u64, divisor: u64) -> u64 {
     u64::try_from(exact).unwrap_or(u64::MAX)
 }
 
-/// The state of a vhost's `max-stored-bytes`.
-#[derive(Debug, Default)]
-pub(super) struct Storage {
-    /// It is 0 if there is no limit.
-    pub(super) limit: AtomicU64,
-    /// The last measurement of the whole cluster.
-    pub(super) stored: AtomicU64,
-    /// The total that this node's publishers have added.
-    pub(super) admitted: AtomicU64,
-    /// Publishers wait for the next measurement once `admitted` has reached this value.
-    pub(super) ceiling: AtomicU64,
-}
-
 /// A tenant's use of its quotas on one node.
 #[derive(Debug, Default)]
 pub struct Meter {
@@ -136,17 +124,6 @@ impl Meter {
     #[must_use]
     pub fn stored_bytes(&self) -> u64 {
         self.storage.stored.load(Relaxed)
-    }
-
-    /// The limit on stored bytes, if it is reached.
-    pub(super) fn reached_limit(&self) -> Option<u64> {
-        let limit = self.storage.limit.load(Relaxed);
-        (limit != 0 && self.stored_bytes() >= limit).then_some(limit)
-    }
-
-    pub(super) fn has_space(&self) -> bool {
-        let it = &self.storage;
-        it.limit.load(Relaxed) == 0 || it.admitted.load(Relaxed) < it.ceiling.load(Relaxed)
     }
 
     /// Whether a new meter would behave like this one. Reconnecting must not cancel a debt.

@@ -9,6 +9,7 @@
 mod applied;
 mod meter;
 mod sharing;
+mod storage;
 mod stored;
 #[cfg(test)]
 mod tests;
@@ -24,7 +25,8 @@ use crate::topology::Topology;
 pub use self::applied::AppliedQuotas;
 pub use self::meter::{Demand, Meter};
 pub use self::sharing::{Demands, PERIOD_MILLIS, Report, Sharing};
-pub use self::stored::{ByVhost, StoredBytes};
+pub use self::storage::Tier;
+pub use self::stored::{ByVhost, Stored, StoredBytes};
 pub use self::usage::{Usage, usage};
 
 /// The owner of quotas that several connections share.

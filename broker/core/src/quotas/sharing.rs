@@ -6,15 +6,16 @@
 //! - a node gets new space only after all running nodes have measured what it admitted earlier.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use warren_cluster_core::broken;
 use warren_cluster_core::ids::{Instant, NodeId, ShardId};
 
-use super::meter::{SCALE, Storage, scaled};
-use super::{ByVhost, Demand, Meter, Meters, Tenant};
+use super::meter::{SCALE, scaled};
+use super::storage::Storage;
+use super::{ByVhost, Demand, Meter, Meters, Tenant, Tier};
 use crate::definitions::{DefaultQuotas, Quota};
 use crate::topology::Topology;
 
@@ -28,6 +29,11 @@ const ROUNDS: usize = 3;
 /// Until a vhost is full, the nodes divide at least one part in this many of its limit. Otherwise
 /// its publishers would get ever slower without being told why.
 const LAST_PARTS: u64 = 10;
+/// A vhost counts as slowed after its publishers have kept waiting for measurements for this long.
+/// A shorter series only precedes a full vhost.
+const SLOWED_MILLIS: u64 = 5_000;
+/// Such a series ends after this time without a wait, which is longer than [`ROUNDS`].
+const UNSLOWED_MILLIS: u64 = 3_000;
 
 pub type Demands = [Demand; Quota::RATES.len()];
 
@@ -40,6 +46,8 @@ pub struct Report {
     pub demands: BTreeMap<Tenant, Demands>,
     /// The stored bytes in each shard that the node leads.
     pub shards: BTreeMap<ShardId, ByVhost>,
+    /// The vhosts whose traffic on this node is too fast for their limit on stored bytes.
+    pub slowed: BTreeSet<Arc<str>>,
 }
 
 #[derive(Debug, Default)]
@@ -57,6 +65,8 @@ pub struct Sharing {
     shards: BTreeMap<ShardId, ByVhost>,
     /// Each vhost's admitted bytes at the ends of the last rounds, the oldest first.
     marks: BTreeMap<Arc<str>, [u64; ROUNDS + 1]>,
+    /// The times of the first and the latest wait of each vhost's current series.
+    waits: BTreeMap<Arc<str>, (Instant, Instant)>,
     ended_at: Option<Instant>,
     shard_count: u32,
 }
@@ -112,6 +122,10 @@ impl Sharing {
             if meter.storage.limit.load(Relaxed) != 0 {
                 let marks = earlier_marks.remove(tenant.name());
                 self.share_space(tenant.name(), &meter.storage, marks, ends_round);
+                if meter.storage.has_slowed.swap(false, Relaxed) {
+                    let series = self.waits.entry(Arc::clone(tenant.name()));
+                    series.or_insert((now, now)).1 = now;
+                }
             }
             let demands = meter.rates.each_ref().map(|it| it.take_demand(micros, now));
             if demands != Demands::default() {
@@ -127,7 +141,16 @@ impl Sharing {
             serial: now.0,
             demands,
             shards,
+            slowed: self.slowed_vhosts(now),
         }
+    }
+
+    fn slowed_vhosts(&mut self, now: Instant) -> BTreeSet<Arc<str>> {
+        self.waits
+            .retain(|_, (_, latest)| now < latest.plus_millis(UNSLOWED_MILLIS));
+        let all = self.waits.iter();
+        let long = all.filter(|(_, (first, latest))| first.plus_millis(SLOWED_MILLIS) <= *latest);
+        long.map(|it| Arc::clone(it.0)).collect()
     }
 
     fn share_rates(&self, tenant: &Tenant, meter: &Meter) {
@@ -153,19 +176,24 @@ impl Sharing {
             marks[ROUNDS] = admitted;
         }
         let parts = self.shards.values().filter_map(|it| it.get(vhost));
-        let stored = parts.fold(0_u64, |sum, it| sum.saturating_add(*it));
+        storage.set_backlogs(parts.clone().flat_map(|it| it.backlogs.iter().copied()));
+        let stored = parts.fold(0_u64, |sum, it| sum.saturating_add(it.bytes));
         let limit = storage.limit.load(Relaxed);
         let nodes = self.peers.len() as u64 + 1;
         let is_complete = (1..=self.shard_count).all(|it| self.shards.contains_key(&ShardId(it)));
         let least = limit.div_ceil(LAST_PARTS);
-        let ceiling = match limit.saturating_sub(stored) {
-            0 => 0,
-            free if is_complete => marks[0].saturating_add(free.max(least).div_ceil(nodes)),
-            // A shard that no leader has reported yet may have the rest.
-            _ => marks[0].saturating_add(least.div_ceil(nodes)),
-        };
+        for (tier, ceiling) in Tier::ALL.into_iter().zip(&storage.ceilings) {
+            let space = match tier.limit(limit).saturating_sub(stored) {
+                0 => None,
+                // A shard that no leader has reported yet may have the rest.
+                _ if !is_complete => Some(least),
+                free if tier == Tier::Ordinary => Some(free.max(least)),
+                free => Some(free),
+            };
+            let part = space.map(|it| marks[0].saturating_add(it.div_ceil(nodes)));
+            ceiling.store(part.unwrap_or(0), Relaxed);
+        }
         storage.stored.store(stored, Relaxed);
-        storage.ceiling.store(ceiling, Relaxed);
         self.marks.insert(Arc::clone(vhost), marks);
     }
 }

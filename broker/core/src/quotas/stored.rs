@@ -7,37 +7,63 @@ use std::sync::Arc;
 
 use warren_cluster_core::ids::ShardId;
 
+use super::storage::{BACKLOG_PARTS, BACKLOGS_MAX};
 use crate::ids::QueueId;
 use crate::shard::stored::{Cursor, Measured};
 
-pub type ByVhost = BTreeMap<Arc<str>, u64>;
+pub type ByVhost = BTreeMap<Arc<str>, Stored>;
+
+/// The messages of one vhost in one shard.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Stored {
+    pub bytes: u64,
+    /// The queues that hold much of the vhost's limit.
+    pub backlogs: Vec<QueueId>,
+}
 
 #[derive(Debug, Default)]
 struct OfShard {
     slots: BTreeMap<u32, (Arc<str>, u64)>,
+    backlogs: BTreeMap<u32, QueueId>,
     sums: ByVhost,
 }
 
 impl OfShard {
+    fn add(&mut self, (slot, queue, bytes): (u32, QueueId, u64), (vhost, limit): (Arc<str>, u64)) {
+        let sum = self.sums.entry(Arc::clone(&vhost)).or_default();
+        sum.bytes += bytes;
+        if bytes >= limit / BACKLOG_PARTS && sum.backlogs.len() < BACKLOGS_MAX {
+            let at = sum.backlogs.partition_point(|it| *it < queue);
+            sum.backlogs.insert(at, queue);
+            self.backlogs.insert(slot, queue);
+        }
+        self.slots.insert(slot, (vhost, bytes));
+    }
+
     fn remove(&mut self, slot: u32) {
-        if let Some((vhost, bytes)) = self.slots.remove(&slot) {
-            self.sums.entry(vhost).and_modify(|sum| *sum -= bytes);
+        if let Some((vhost, bytes)) = self.slots.remove(&slot)
+            && let Some(sum) = self.sums.get_mut(&vhost)
+        {
+            sum.bytes -= bytes;
+            if let Some(queue) = self.backlogs.remove(&slot) {
+                sum.backlogs.retain(|it| *it != queue);
+            }
         }
     }
 }
 
-/// The last measurement. A driver replaces it with a new value if another vhost gets a limit.
+/// The last measurement. A driver replaces it with a new value if a limit changes.
 #[derive(Debug, Default)]
 pub struct StoredBytes(BTreeMap<ShardId, OfShard>);
 
 impl StoredBytes {
     /// Returns a shard's sums, or `None` if this node does not lead it. `read` calls
-    /// [`crate::shard::Shard::measure`], and `owner` finds a queue's vhost if that has a limit.
+    /// [`crate::shard::Shard::measure`], and `owner` finds a queue's vhost and its limit.
     pub fn measure(
         &mut self,
         shard: ShardId,
         mut read: impl FnMut(Cursor) -> Option<Measured>,
-        owner: impl Fn(QueueId) -> Option<Arc<str>>,
+        owner: impl Fn(QueueId) -> Option<(Arc<str>, u64)>,
     ) -> Option<ByVhost> {
         let known = self.0.remove(&shard);
         let mut next = Some(Cursor::first(known.is_none()));
@@ -50,15 +76,14 @@ impl StoredBytes {
             for (slot, queue, bytes) in measured.queues {
                 known.remove(slot);
                 if bytes > 0
-                    && let Some(vhost) = owner(queue)
+                    && let Some(owner) = owner(queue)
                 {
-                    *known.sums.entry(Arc::clone(&vhost)).or_default() += bytes;
-                    known.slots.insert(slot, (vhost, bytes));
+                    known.add((slot, queue, bytes), owner);
                 }
             }
             next = measured.next;
         }
-        known.sums.retain(|_, sum| *sum > 0);
+        known.sums.retain(|_, sum| sum.bytes > 0);
         let sums = known.sums.clone();
         self.0.insert(shard, known);
         Some(sums)

@@ -62,9 +62,18 @@ impl Cluster {
             for (from, report) in (1..).zip(&reports).filter(|_| reports_arrive) {
                 node.sharing.handle_report(NodeId(from), report.clone());
             }
-            let shard = stored
-                .take()
-                .map(|it| (ShardId(1), ByVhost::from([("/".into(), it)])));
+            let shard = stored.take().map(|it| {
+                (
+                    ShardId(1),
+                    ByVhost::from([(
+                        "/".into(),
+                        Stored {
+                            bytes: it,
+                            backlogs: Vec::new(),
+                        },
+                    )]),
+                )
+            });
             let limits = (&self.topology, &DefaultQuotas::default());
             node.report = node.sharing.end_period(
                 &node.meters,
@@ -99,7 +108,7 @@ impl Cluster {
     fn fill(&self) -> u64 {
         let mut bytes = 0;
         for node in &self.nodes {
-            while node.applied.has_space() {
+            while node.applied.has_space(Tier::Ordinary) {
                 node.applied.charge_publish(36, 1, self.now);
                 bytes += 100;
             }
@@ -146,10 +155,15 @@ fn vhost_fills_to_its_limit_and_stays_full_without_a_leader() {
             cluster
                 .nodes
                 .iter()
-                .all(|it| it.applied.full_text().is_some())
+                .all(|it| it.applied.is_full(Tier::Ordinary))
         );
         (0..2).for_each(|_| cluster.end_period(Some(0), true));
-        assert!(cluster.nodes.iter().all(|it| it.applied.has_space()));
+        assert!(
+            cluster
+                .nodes
+                .iter()
+                .all(|it| it.applied.has_space(Tier::Ordinary))
+        );
     }
 }
 
@@ -171,7 +185,9 @@ fn largest_limits_do_not_overflow() {
             .charge_publish(1 << 30, 10_000_000, cluster.now);
         (0..3).for_each(|_| cluster.end_period(Some(0), true));
         let applied = &cluster.nodes[0].applied;
-        assert!(applied.has_space() && applied.slowest_publish_rate().0 <= cluster.now);
+        assert!(
+            applied.has_space(Tier::Ordinary) && applied.slowest_publish_rate().0 <= cluster.now
+        );
     }
 }
 

@@ -41,7 +41,8 @@ pub fn usage(
             };
             let (used, is_reached) = if quota == Quota::StoredBytes {
                 let stored = stored_bytes(&tenant);
-                (stored, stored >= limit)
+                let is_slowed = reports.iter().any(|it| it.slowed.contains(tenant.name()));
+                (stored, stored >= limit || is_slowed)
             } else {
                 let demands = reports.iter().filter_map(|it| it.demands.get(&tenant));
                 let mut demands = demands.map(|it| it[quota as usize]);

@@ -108,6 +108,7 @@ impl Shard {
                 Command::Settle { queue, runs } => self.settle(queue, runs.iter(), context),
                 Command::Supersede { queue, runs } => self.supersede(queue, runs, context),
                 Command::Return { queue, runs } => self.count_returns(queue, runs, context),
+                Command::MarkDelivered { queue, runs } => self.mark_delivered(queue, runs, context),
                 Command::Annotate(annotation) => self.annotate(&annotation, context),
                 Command::Purge(purge) => self.purge(&purge, context),
                 Command::Reserve { queue, reserved } if reserved.0 == 0 => mark_of = Some(queue),
@@ -441,6 +442,17 @@ impl Shard {
         for (first, last, count) in runs.iter() {
             self.saving.before(&mut slot.queue, first..=last, context);
             slot.queue.set_delivery_count(first..=last, count);
+        }
+    }
+
+    fn mark_delivered(&mut self, id: QueueId, runs: Runs<'_>, context: &mut Context<'_, Effect>) {
+        let Some(slot) = self.slots.get_mut(id) else {
+            return;
+        };
+        for (first, last) in runs.iter() {
+            self.saving.before(&mut slot.queue, first..=last, context);
+            let messages = &mut slot.queue.messages;
+            messages.for_range(first..=last, |_, it| it.set_was_delivered());
         }
     }
 

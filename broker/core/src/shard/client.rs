@@ -429,6 +429,7 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
             | Input::Drop { .. }
             | Input::Route { .. }
             | Input::PostponeRouting { .. }
+            | Input::AwaitSpace { .. }
             | Input::LookUp { .. }
             | Input::ReadHeads(_)
             | Input::Copying { .. }
@@ -449,19 +450,13 @@ impl machine::ShardClient<Input, Effect> for QueueClient {
                 self.cancelling(seq, *queue, *holder);
                 self.remember_request(holder.session, *token, &input);
             }
-            Input::Get {
-                queue,
-                holder,
-                auto_ack,
-                token,
-            } => {
+            Input::Get { holder, token, .. } => {
                 self.remember_request(holder.session, *token, &input);
-                return Input::Get {
-                    queue: *queue,
-                    holder: *holder,
-                    auto_ack: *auto_ack && !self.may_fail_over,
-                    token: *token,
-                };
+                let mut get = input;
+                if let Input::Get { auto_ack, .. } = &mut get {
+                    *auto_ack &= !self.may_fail_over;
+                }
+                return get;
             }
             Input::Close { .. }
             | Input::Purge { .. }

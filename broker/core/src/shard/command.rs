@@ -59,11 +59,14 @@ const SUPERSEDE: u8 = 30;
 const WITHDRAW: u8 = 34;
 /// The tag of a gap notice, which is never applied ([`copies::gap_notice`]).
 const GAP_NOTICE: u8 = 35;
+const MARK_DELIVERED: u8 = 36;
 
 /// The first cluster version whose nodes can apply [`Command::Supersede`].
 pub(crate) const SUPERSEDE_SINCE: u32 = 6;
 /// The first cluster version whose nodes can apply [`DeadCommand::Withdraw`].
 pub(crate) const WITHDRAW_SINCE: u32 = 6;
+/// The first cluster version whose nodes can apply [`Command::MarkDelivered`].
+pub(crate) const MARK_DELIVERED_SINCE: u32 = 6;
 
 const TTL: u8 = 1;
 const DEAD_LETTER: u8 = 2;
@@ -228,6 +231,11 @@ pub enum Command<'a> {
     },
     /// Lets a deduplicating queue accept these messages' values again, while they are still queued.
     Supersede {
+        queue: QueueId,
+        runs: Runs<'a>,
+    },
+    /// Records that these messages were delivered, so that later leaders mark them as redelivered.
+    MarkDelivered {
         queue: QueueId,
         runs: Runs<'a>,
     },
@@ -514,6 +522,11 @@ pub(crate) fn encode_settle(out: &mut BytesMut, queue: QueueId, runs: &[(u64, u6
     encode_runs(out, runs);
 }
 
+pub(crate) fn encode_delivered(out: &mut BytesMut, queue: QueueId, runs: &[(u64, u64)]) {
+    put_head(out, MARK_DELIVERED, queue);
+    encode_runs(out, runs);
+}
+
 pub(crate) fn encode_supersede(out: &mut BytesMut, queue: QueueId, runs: &[(u64, u64)]) {
     put_head(out, SUPERSEDE, queue);
     encode_runs(out, runs);
@@ -606,6 +619,10 @@ pub(crate) fn decode<'a>(reader: &mut Reader<'a>) -> Result<Command<'a>, Malform
             runs: Runs::decode(reader)?,
         },
         SUPERSEDE => Command::Supersede {
+            queue: QueueId(reader.u64()?),
+            runs: Runs::decode(reader)?,
+        },
+        MARK_DELIVERED => Command::MarkDelivered {
             queue: QueueId(reader.u64()?),
             runs: Runs::decode(reader)?,
         },

@@ -3,14 +3,14 @@
 //! Invariant: a queue ends up with the options of the newest definitions that its leader received,
 //! regardless of the proposals in flight. Options that arrive too late are requested again.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use warren_cluster_core::broken;
 use warren_cluster_core::machine::Context;
 use warren_cluster_core::rows::Version;
 
-use crate::definitions::LOSSLESS_SINCE;
+use crate::definitions::{LOSSLESS_SINCE, QueueOptions};
 use crate::ids::QueueId;
 
 use super::Shard;
@@ -38,6 +38,9 @@ pub(super) struct Reconfiguring {
     asked: BTreeMap<(Version, Bytes), Vec<QueueId>>,
     /// The queues whose options are about to change, with the newest requested version.
     changing: BTreeMap<QueueId, Version>,
+    /// Those of them that are being paused. They stop now, because the operator may already have
+    /// been told so.
+    pausing: BTreeSet<QueueId>,
     /// The newest version that this leader has received, even if it changed nothing.
     newest: Version,
     /// The version for which this step has emitted [`Effect::Outdated`].
@@ -48,6 +51,11 @@ impl Reconfiguring {
     #[inline]
     pub(super) fn begin_step(&mut self) {
         self.reported_outdated = None;
+    }
+
+    #[inline]
+    pub(super) fn is_pausing(&self, queue: QueueId) -> bool {
+        !self.pausing.is_empty() && self.pausing.contains(&queue)
     }
 
     /// Proposes the requested options. Returns whether there were any.
@@ -108,6 +116,10 @@ impl Shard {
         let version = state.newest;
         if config.version == version {
             state.changing.insert(queue, version);
+            if QueueOptions::decode(&config.options).paused_until > Some(context.now.wall.0) {
+                state.pausing.insert(queue);
+                context.urgent = true;
+            }
             let queues = state.asked.entry((version, config.options));
             queues.or_default().push(queue);
         } else if state.reported_outdated.replace(version) != Some(version) {
@@ -131,10 +143,11 @@ impl Shard {
         queues: Queues<'_>,
         context: &mut Context<'_, Effect>,
     ) {
-        let changing = &mut self.leader.reconfiguring.changing;
+        let state = &mut self.leader.reconfiguring;
         for id in queues.iter() {
-            if changing.get(&id).is_some_and(|last| *last <= version) {
-                changing.remove(&id);
+            if state.changing.get(&id).is_some_and(|last| *last <= version) {
+                state.changing.remove(&id);
+                state.pausing.remove(&id);
             }
         }
         if version < self.versions.definitions {

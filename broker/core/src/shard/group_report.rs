@@ -68,6 +68,8 @@ pub struct GroupLevels {
     pub largest: u64,
     /// The queue has ordered groups, and no message that another consumer could get.
     pub is_exhausted: bool,
+    /// Since when the same message has blocked a group, in seconds since 1970, or 0.
+    pub blocked_since: u64,
 }
 
 /// Why a message blocks its group.

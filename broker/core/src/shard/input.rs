@@ -216,6 +216,8 @@ pub enum Input {
         queue: QueueId,
         holder: Holder,
         auto_ack: bool,
+        /// An operator's move takes the message, also from a queue that is paused or has a rate.
+        ignores_throttle: bool,
         token: Token,
     },
     /// Drops every ready message. Answered by `Reply::Purged` when committed.
@@ -313,6 +315,13 @@ pub enum Input {
         message: MessageId,
         millis: u64,
     },
+    /// The vhost lacks the space for a dead message's copies. Only this queue's messages wait.
+    AwaitSpace {
+        queue: QueueId,
+        message: MessageId,
+        /// The [`Self::Route`], for a queue that is being deleted and cannot wait.
+        route: Box<Self>,
+    },
     /// Reads the timestamps of the oldest messages, for statistics. It never leaves the node.
     ReadHeads(Vec<QueueId>),
     /// The node sends the copies of this many messages in `parts` batches, which all have this
@@ -386,6 +395,7 @@ impl Input {
             | Self::Pause { .. }
             | Self::Route { .. }
             | Self::PostponeRouting { .. }
+            | Self::AwaitSpace { .. }
             | Self::LookUp { .. }
             | Self::ReadHeads(_)
             | Self::Copying { .. }
@@ -404,6 +414,7 @@ impl Input {
                 | Self::Drop { .. }
                 | Self::Route { .. }
                 | Self::PostponeRouting { .. }
+                | Self::AwaitSpace { .. }
                 | Self::LookUp { .. }
                 | Self::ReadHeads(_)
                 | Self::Copying { .. }
@@ -419,6 +430,7 @@ impl Input {
             | Self::Drop { .. }
             | Self::Route { .. }
             | Self::PostponeRouting { .. }
+            | Self::AwaitSpace { .. }
             | Self::LookUp { .. }
             | Self::ReadHeads(_)
             | Self::Copying { .. }

@@ -269,6 +269,12 @@ impl Shard {
             let undelivered_mark = slot.queue.undelivered_mark().filter(|it| it.term == before);
             slot.suspect = undelivered_mark.map_or(suspect, |it| suspect.min(it.from));
             self.leader.schedule(slot, context.now);
+            let options = slot.queue.options.as_ref();
+            if options.is_some_and(|it| it.delivery_interval.is_some())
+                && self.options.published(&slot.queue) > 0
+            {
+                Delivery::of(&mut slot.delivery, &slot.queue).take_over_rate(context.now);
+            }
             if slot.queue.closed {
                 let queue = slot.queue.id;
                 let asked = false;
@@ -317,7 +323,17 @@ impl Shard {
                 break;
             }
             let queue = &slot.queue;
-            let (from, mut below) = slot.delivery_marks();
+            let is_exact = self.versions.cluster >= command::MARK_DELIVERED_SINCE;
+            let (from, mut below) = match slot.overtaking_deliveries().filter(|_| is_exact) {
+                Some(runs) => {
+                    if !runs.is_empty() {
+                        let write = |out: &mut _| command::encode_delivered(out, queue.id, &runs);
+                        context.proposals.push(write);
+                    }
+                    slot.inherited_marks()
+                }
+                None => slot.delivery_marks(),
+            };
             let next = queue.messages.first_from(from).map(|(id, _)| id);
             // An empty queue with consumers gets a mark too, which covers the messages that are
             // still being published.

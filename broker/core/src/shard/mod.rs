@@ -233,7 +233,8 @@ impl Shard {
             let (from, below) = slot.delivery_marks();
             let below = |band| below.get(&band).map_or(from, |below| from.max(*below));
             let all = slot.queue.messages.range(0..=u64::MAX);
-            let seen = all.filter(|(id, message)| *id < below(message.band));
+            let seen =
+                all.filter(|(id, message)| *id < below(message.band) || message.was_delivered());
             seen.count() as u64
         });
         seen.sum()

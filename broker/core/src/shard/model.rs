@@ -336,6 +336,7 @@ impl Model {
                     holder,
                     auto_ack,
                     token,
+                    ignores_throttle: false,
                 }
             }
             Step::Purge { queue } => self.purge(queue),

@@ -7,6 +7,7 @@
 //!
 //! The leader also finds the duplicates that must not overtake the settle of their original.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
@@ -24,6 +25,7 @@ use crate::discards::Discard;
 use crate::ids::QueueId;
 use crate::message::{self, MessageParts};
 use crate::shard::delivery::{Delivery, Length, Limits};
+use crate::shard::queue::group_keys::GroupKey;
 
 use super::Shard;
 use super::command::{self, Command};
@@ -37,6 +39,9 @@ const REJECTED_BYTES_MAX: usize = 32 << 20;
 const AGAIN_MILLIS: u64 = 10;
 /// How long capacity stays reserved for refused dead letters. Their source retries sooner.
 const RESERVED_MILLIS: u64 = 2000;
+/// A fair queue keeps one part in this many of its limit for the groups that have less than such a
+/// part of its messages.
+const RESERVED_PARTS: u64 = 10;
 
 /// The leader's state for enforcing the limits.
 #[derive(Debug, Default)]
@@ -108,15 +113,21 @@ impl Rejected {
 /// Messages that were admitted and are not applied yet.
 #[derive(Debug, Default)]
 struct Admitted {
-    entries: VecDeque<(Index, QueueId)>,
+    /// Each entry has the message's group if its queue is fair.
+    entries: VecDeque<(Index, QueueId, Option<u64>)>,
+    /// The number of the messages of each such group.
+    of_groups: BTreeMap<(QueueId, u64), u64>,
     /// For each queue, the running total of admitted bytes before its first message and after each
     /// one.
     sums: BTreeMap<QueueId, VecDeque<u64>>,
 }
 
 impl Admitted {
-    fn add(&mut self, at: Index, queue: QueueId, bytes: u64) {
-        self.entries.push_back((at, queue));
+    fn add(&mut self, at: Index, (queue, group): (QueueId, Option<u64>), bytes: u64) {
+        self.entries.push_back((at, queue, group));
+        if let Some(group) = group {
+            *self.of_groups.entry((queue, group)).or_default() += 1;
+        }
         let sums = self.sums.entry(queue);
         let sums = sums.or_insert_with(|| VecDeque::from([0]));
         let before = sums.back().copied().unwrap_or_default();
@@ -125,7 +136,15 @@ impl Admitted {
 
     /// Forgets the entries that are applied.
     fn forget(&mut self, applied: Index) {
-        while let Some((_, queue)) = self.entries.pop_front_if(|(at, _)| *at <= applied) {
+        while let Some((_, queue, group)) = self.entries.pop_front_if(|it| it.0 <= applied) {
+            if let Some(Entry::Occupied(mut count)) =
+                group.map(|it| self.of_groups.entry((queue, it)))
+            {
+                *count.get_mut() -= 1;
+                if *count.get() == 0 {
+                    count.remove();
+                }
+            }
             if let Some(sums) = self.sums.get_mut(&queue) {
                 sums.pop_front();
                 if sums.len() == 1 {
@@ -326,16 +345,39 @@ impl Shard {
         self.slots.mark(queue);
     }
 
+    /// The message's group, if its queue is fair.
+    fn fair_group(&self, queue: QueueId, message: &[u8]) -> Option<u64> {
+        let grouping = self.admission_options(queue)?.grouping.as_ref()?;
+        let is_fair = grouping.mode.is_fair();
+        is_fair.then(|| GroupKey::of(&grouping.source, message).group())
+    }
+
+    /// Whether the group has so many of the queue's messages that it must leave the reserve.
+    fn is_large_group(&self, queue: QueueId, group: u64) -> bool {
+        let admitted = &self.leader.admission.admitted;
+        let slot = self.slots.get(queue);
+        let delivery = slot.and_then(|it| it.delivery.as_ref());
+        let size = delivery.map_or(0, |it| it.size_of_group(group))
+            + admitted.of_groups.get(&(queue, group)).unwrap_or(&0);
+        let all = slot.map_or(0, |it| it.queue.messages.len()) + admitted.behind(queue, 0).messages;
+        size * RESERVED_PARTS > all
+    }
+
     /// Admits a publish to those of its queues that are not full.
     fn admit_publish(&mut self, publish: Arrival<'_>, at: Index) -> Admission {
         let length = publish.length();
-        let (mut fitting, mut full) = (SmallVec::<[QueueId; 1]>::new(), Vec::new());
+        let (mut fitting, mut full) = (SmallVec::<[_; 1]>::new(), Vec::new());
         for queue in publish.queues.iter() {
             let Some(limits) = self.refusing_limits(queue) else {
                 continue;
             };
+            let group = self.fair_group(queue, publish.message);
+            let limits = match group.is_some_and(|it| self.is_large_group(queue, it)) {
+                true => limits.without_part(RESERVED_PARTS),
+                false => limits,
+            };
             match self.fits((queue, publish), length, limits) {
-                Some(true) => fitting.push(queue),
+                Some(true) => fitting.push((queue, group)),
                 Some(false) => full.push(queue),
                 None => return Admission::Defer,
             }
@@ -429,7 +471,10 @@ impl Shard {
         }
         self.leader.admission.reserved.consume(queue, sum);
         for length in lengths {
-            self.leader.admission.admitted.add(at, queue, length.bytes);
+            self.leader
+                .admission
+                .admitted
+                .add(at, (queue, None), length.bytes);
         }
         Admission::Accept
     }

@@ -41,8 +41,7 @@ impl Slot {
     /// On the leader: the id from which no message was ever delivered, and the exceptions. Those
     /// are the messages of each listed priority below the listed id.
     pub(super) fn delivery_marks(&self) -> (u64, BTreeMap<u8, u64>) {
-        let mut below = self.queue.delivery_marks().cloned().unwrap_or_default();
-        let mut from = self.suspect.max(1);
+        let (mut from, mut below) = self.inherited_marks();
         match &self.delivery {
             Some(delivery) if self.queue.has_levels => {
                 delivery.add_delivery_marks(&self.queue, &mut below);
@@ -51,6 +50,18 @@ impl Slot {
             None => {}
         }
         (from, below)
+    }
+
+    /// Like [`Self::delivery_marks`], without the deliveries of this leader.
+    pub(super) fn inherited_marks(&self) -> (u64, BTreeMap<u8, u64>) {
+        let below = self.queue.delivery_marks().cloned().unwrap_or_default();
+        (self.suspect.max(1), below)
+    }
+
+    /// The runs of queued messages that this leader has delivered, if groups have let them overtake
+    /// others. Returns `None` without groups, or if there are too many runs to log.
+    pub(super) fn overtaking_deliveries(&self) -> Option<Vec<(u64, u64)>> {
+        self.delivery.as_ref()?.delivered_runs()
     }
 }
 

@@ -264,6 +264,8 @@ impl Shard {
             return 0;
         };
         let checked = delivery.unacked();
+        // A message on which workers hang would otherwise block its group forever.
+        let counts_as_failure = delivery.has_ordered_groups();
         let late = delivery.end_rounds(owners, context.now.mono);
         self.leader.timers.begin_rounds(slot, delivery, context.now);
         let options = slot.options.as_ref();
@@ -277,7 +279,7 @@ impl Shard {
                 timeout: own.or(of_queue).unwrap_or(0),
             });
             if !broken!("consumer_timeout_does_not_requeue") {
-                self.on_holder_removed(queue, holder, false, context);
+                self.on_holder_removed(queue, holder, counts_as_failure, context);
             }
         }
         checked
@@ -315,6 +317,10 @@ impl Shard {
         } else {
             None
         };
+        if delivery.has_fair_groups() && delivery.can_index_groups() {
+            // `drop-head` needs the sizes of the groups.
+            delivery.index_groups(&slot.queue, context.now.wall, context.bodies);
+        }
         let kept_from = self.leader.replays.first_unsent(queue);
         let excess = self.backup.excess(&slot.queue);
         if delivery.enforce_length(

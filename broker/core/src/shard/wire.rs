@@ -41,6 +41,7 @@ const CREDIT: u8 = 5;
 const SETTLE: u8 = 6;
 const SETTLE_BARRIER: u8 = 7;
 const GET: u8 = 8;
+const GET_UNTHROTTLED: u8 = 60;
 const PURGE: u8 = 9;
 const COUNT: u8 = 10;
 const SESSION_GONE: u8 = 11;
@@ -89,6 +90,7 @@ pub fn encode_input(input: &Input, out: &mut SendBuffer) {
         | Input::Drop { .. }
         | Input::Route { .. }
         | Input::PostponeRouting { .. }
+        | Input::AwaitSpace { .. }
         | Input::LookUp { .. }
         | Input::ReadHeads(_)
         | Input::Copying { .. }
@@ -216,8 +218,13 @@ fn put_of_holder(input: &Input, out: &mut impl BufMut) {
             holder,
             auto_ack,
             token,
+            ignores_throttle,
         } => {
-            out.put_u8(GET);
+            out.put_u8(if *ignores_throttle {
+                GET_UNTHROTTLED
+            } else {
+                GET
+            });
             put_holder(*queue, *holder, out);
             out.put_u8(u8::from(*auto_ack));
             out.put_u64_le(token.0);
@@ -371,7 +378,9 @@ fn read_input(reader: &mut Reader<'_>) -> Result<Input, Malformed> {
         LIST | BROWSE | DISCARD | DISCARD_MOVED => messages::question(kind, reader)?,
         GROUPS => Input::Groups(groups::query(reader)?),
         BACKUP => messages::backup_query(reader)?,
-        DETACH | GONE | CREDIT | DRAIN | ANNOTATE | GET => of_holder(kind, reader)?,
+        DETACH | GONE | CREDIT | DRAIN | ANNOTATE | GET | GET_UNTHROTTLED => {
+            of_holder(kind, reader)?
+        }
         ATTACH | ATTACH_TIMED => Input::Attach(attach(kind == ATTACH_TIMED, reader)?),
         SETTLE => Input::Settle(settle(reader)?),
         tag @ (RECALL | RECALL_TO_QUEUE | RECALL_TO_BINDING) => recall(reader, tag)?,
@@ -468,6 +477,7 @@ fn of_holder(kind: u8, reader: &mut Reader<'_>) -> Result<Input, Malformed> {
             holder,
             auto_ack: flag(reader)?,
             token: Token(reader.u64()?),
+            ignores_throttle: kind == GET_UNTHROTTLED,
         },
     })
 }

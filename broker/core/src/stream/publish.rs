@@ -18,13 +18,16 @@ use crate::client::{Client, Lifecycle as _, Need, PublisherInfo};
 use crate::definitions::limits::NAME_BYTES_MAX;
 use crate::dispatch::publish::ConfirmRun;
 use crate::endpoint::context::StepContext;
+use crate::endpoint::flow::quotas::Stores;
 use crate::endpoint::permissions::FoundQueue;
+use crate::endpoint::producer::accounting::Fate;
 use crate::endpoint::producer::confirms::{Confirm, ConfirmTracker};
 use crate::endpoint::rejections::Rejection;
 use crate::ids::QueueId;
 use crate::message::MessageParts;
 use crate::message::amqp10::VerbatimBuffers;
 use crate::shard::stream::AppendBuilder;
+use crate::topology::Destination;
 
 /// A command takes no further entry once it has this size.
 const COMMAND_BYTES: usize = 256 << 10;
@@ -105,6 +108,20 @@ impl Scratch {
 }
 
 impl Publisher {
+    fn destination(&self) -> Destination {
+        Destination {
+            shard: self.queue.shard,
+            queue: self.queue.id,
+        }
+    }
+
+    #[inline]
+    fn is_over_quota(&self, client: &mut Client, now: Instant) -> bool {
+        let endpoint = &mut client.endpoint;
+        endpoint.is_over_quota(now)
+            && endpoint.quota_holds_copies(&[self.destination()], Stores::OnlyCopies, now)
+    }
+
     pub(super) fn info(&self, id: u8) -> PublisherInfo {
         PublisherInfo {
             id,
@@ -307,7 +324,7 @@ impl StreamSession {
             self.awaits_registration = true;
             return Err(Stop::Later);
         }
-        if client.endpoint.must_block_publish(cx) {
+        if client.endpoint.must_block_content(cx) || publisher.is_over_quota(client, cx.now) {
             client.endpoint.block_publish(cx);
             return Err(Stop::Later);
         }
@@ -342,10 +359,11 @@ impl StreamSession {
         let producer = &mut self.channel.producer;
         let scratch = self.scratch.get_or_insert_default();
         let size_max = client.endpoint.options.max_message_size;
+        let found = [publisher.destination()];
         let mut sent = Sent::default();
         let mut refusal = None;
         while scratch.command.bytes() < COMMAND_BYTES
-            && !client.endpoint.is_over_quota(cx.now)
+            && !publisher.is_over_quota(client, cx.now)
             && let Some(entry) = entries.next()
         {
             self.published_entries += 1;
@@ -364,8 +382,7 @@ impl StreamSession {
                 break;
             }
             sent.messages += scratch.add(entry, &publisher.stream, size_max, |parts| {
-                producer.count_publish(b"", parts.body, 1);
-                client.endpoint.charge_publish(parts, 1, cx.now);
+                producer.account(parts, Fate::Queues(&found), &mut client.endpoint, cx);
             })?;
             sent.ids.push(entry.0);
             if !publisher.name.is_empty() {

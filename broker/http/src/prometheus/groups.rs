@@ -1,6 +1,7 @@
 //! The gauges of message groups. No label has a key, because publishers choose the keys.
 
 use warren_broker_core::shard::group_report::GroupLevels;
+use warren_runtime::broker::events;
 
 use super::Scrape;
 use super::queues::labels;
@@ -28,5 +29,13 @@ pub(super) fn write(scrape: &Scrape, text: &mut Text<'_>) {
         "queue_largest_group_messages",
         "Ready messages of the largest group.",
         |it| it.largest,
+    );
+    family(
+        "queue_group_blocked_seconds",
+        "The longest time for which one message has blocked an ordered group.",
+        |it| match it.blocked_since {
+            0 => 0,
+            since => (events::now_millis() / 1000).saturating_sub(since),
+        },
     );
 }

@@ -29,6 +29,7 @@ mod node_memory;
 mod nodes;
 mod overview;
 mod parameters;
+mod pauses;
 mod permissions;
 mod policies;
 mod policy_preview;
@@ -92,6 +93,7 @@ pub fn all() -> &'static [Route] {
             streams::routes,
             super_streams::routes,
             groups::routes,
+            pauses::routes,
             mqtt::routes,
             explain::routes,
             membership::routes,

@@ -5,6 +5,7 @@ use warren_broker_core::definitions::{ApplyTo, PolicyKey, PolicyKind, PolicyRow,
 use warren_broker_core::interchange::table_to_json;
 use warren_broker_core::operations::{links, policies};
 use warren_broker_core::topology::{Policy, Topology, Vhost};
+use warren_runtime::policy_preview::order_warning;
 
 use crate::answer::{self, Answer};
 use crate::call::Call;
@@ -121,13 +122,16 @@ async fn put(call: Call, kind: PolicyKind) -> Answer {
         }
         Ok(transaction)
     };
+    let before = call.topology();
     call.change_patterns(change).await?;
-    answer::stored(vhost.policies().get(kind, key.name).is_some())
+    let answer = answer::stored(vhost.policies().get(kind, key.name).is_some());
+    answer::with_warning(answer, order_warning(before, key, Some(row)).await)
 }
 
 async fn delete(call: Call, kind: PolicyKind) -> Answer {
     let key = key(&call, kind)?;
     let change = |topology: &Topology| policies::clear(topology, key);
+    let before = call.topology();
     call.change(change).await?;
-    answer::done()
+    answer::with_warning(answer::done(), order_warning(before, key, None).await)
 }

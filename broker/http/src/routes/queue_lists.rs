@@ -13,10 +13,12 @@ use warren_broker_core::interchange::table_to_json;
 use warren_broker_core::shard::stats::QueueLevels;
 use warren_broker_core::topology::{Queue, Vhost};
 use warren_cluster_core::ids::ShardId;
+use warren_runtime::broker::events;
 
 use super::channels::{CONSUMER, ConsumerRow};
 use super::connections::ends;
 use super::health::failed;
+use super::pauses::QueuePause;
 use super::queue_discards::QueueDiscards;
 use crate::answer::{self, Answer, blocking};
 use crate::call::Call;
@@ -60,6 +62,7 @@ const QUEUE: Schema = Object(
             Optional(&Schema::Choice(&["reduced_redundancy", "unavailable"])),
         ),
         ("problem", Optional(&QueueProblem::SCHEMA)),
+        ("pause", Optional(&QueuePause::SCHEMA)),
         ("policy", Optional(&Text)),
         ("operator_policy", Optional(&Text)),
         ("effective_policy_definition", Map),
@@ -408,6 +411,10 @@ impl QueueRow {
         }
         if let Some(problem) = self.problem() {
             entries!(map, "problem" => problem);
+        }
+        let topology = &self.figures().view.topology;
+        if let Some(pause) = topology.active_pause(queue.id(), events::now_millis()) {
+            entries!(map, "pause" => QueuePause::of(pause));
         }
         if let Some(encoded) = names::encoded(&queue.name) {
             entries!(map, "name_encoded" => encoded);

@@ -231,7 +231,7 @@ mod tests {
         let holding = || ordered().with(HOLD_UNTIL, "eta");
         assert!(accepts(ordered(), ApplyTo::All));
         assert!(!accepts(ordered(), ApplyTo::Streams));
-        assert!(!accepts(holding(), ApplyTo::All));
+        assert!(accepts(holding(), ApplyTo::All));
         assert!(accepts(holding().with("group-mode", "fair"), ApplyTo::All));
     }
 }

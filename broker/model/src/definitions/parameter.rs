@@ -4,8 +4,8 @@
 //! field `value` is the parameter.
 //!
 //! Vhost parameters store limits, message tracing, deletion protection, unfinished imports, shovels
-//! and federation upstreams. Mutes, bans and traces are parameters too. A node ignores unknown
-//! parameters.
+//! and federation upstreams. Mutes, pauses, bans and traces are parameters too. A node ignores
+//! unknown parameters.
 
 use bytes::Bytes;
 use warren_cluster_core::rows::RowKey;

@@ -8,7 +8,7 @@ use warren_protocol::table::{FieldTable, FieldValue};
 
 use super::arguments::{CACHE_SIZE_MAX, EXPIRY_MS_MAX, LOCATORS, erlang_value, is_max_age};
 use super::grouping::{self, GroupMode, GroupSource, Grouping, POLICY_KEYS};
-use super::{ApplyTo, Pattern, PolicyKind, PolicyRow, QueueKind, links};
+use super::{ApplyTo, Pattern, PolicyKind, PolicyRow, QueueKind, delivery_rate, links};
 
 /// A key of a policy's definition, and its validation.
 struct Setting {
@@ -55,7 +55,8 @@ const STREAM_KEYS: [&str; 4] = [
 ];
 
 /// A policy with one of these keys does not apply to streams.
-const QUEUE_KEYS: [&str; 13] = [
+const QUEUE_KEYS: [&str; 14] = [
+    delivery_rate::KEY,
     POLICY_KEYS.source,
     "expires",
     "message-ttl",
@@ -208,6 +209,11 @@ const SETTINGS: &[Setting] = &[
         |it| grouping::batch_size(it).is_some(),
         grouping::BATCH_SIZES,
     ),
+    Setting::both(
+        delivery_rate::KEY,
+        |it| delivery_rate::interval_nanos(it).is_some(),
+        delivery_rate::RATES,
+    ),
     Setting::unsupported("member-placement-tag"),
     Setting::user(
         READ_REPLICAS,
@@ -262,12 +268,15 @@ pub enum SettingError {
 /// Validates a policy's settings, and the queue types to which they apply.
 ///
 /// # Errors
-/// Those of [`check`], or groups in a policy for streams.
+/// Those of [`check`], or a setting of deliveries in a policy for streams.
 pub fn check_policy(policy: &PolicyRow, of: PolicyKind) -> Result<(), SettingError> {
     check(&policy.definition, of)?;
-    if policy.apply_to == ApplyTo::Streams && policy.definition.get(POLICY_KEYS.source).is_some() {
-        let text = "group-by cannot apply to streams, because each consumer reads all messages";
-        return Err(SettingError::Invalid(text.to_owned()));
+    for key in [POLICY_KEYS.source, delivery_rate::KEY] {
+        if policy.apply_to == ApplyTo::Streams && policy.definition.get(key).is_some() {
+            let text =
+                format!("{key} cannot apply to streams, because each consumer reads all messages");
+            return Err(SettingError::Invalid(text));
+        }
     }
     Ok(())
 }
@@ -322,18 +331,20 @@ pub fn check(definition: &FieldTable, of: PolicyKind) -> Result<(), SettingError
             return Err(SettingError::NotSupported(text));
         }
     }
-    check_groups(definition).map_err(SettingError::Invalid)
+    let grouping = Grouping::read(definition, POLICY_KEYS);
+    grouping.map(drop).map_err(SettingError::Invalid)
 }
 
-fn check_groups(definition: &FieldTable) -> Result<(), String> {
-    let grouping = Grouping::read(definition, POLICY_KEYS)?;
-    if grouping.is_some_and(|it| it.mode.is_ordered()) && definition.get(HOLD_UNTIL).is_some() {
-        return Err(format!(
-            "ordered groups cannot be combined with {HOLD_UNTIL}, because later messages would \
-             overtake a held one; remove it, or set group-mode to 'fair'"
-        ));
-    }
-    Ok(())
+#[must_use]
+pub fn has_ordered_groups(definition: &FieldTable) -> bool {
+    Grouping::read(definition, POLICY_KEYS)
+        .is_ok_and(|it| it.is_some_and(|it| it.mode.is_ordered()))
+}
+
+#[must_use]
+pub fn has_upstream(definition: &FieldTable) -> bool {
+    let mut keys = links::POLICY_KEYS.iter();
+    keys.any(|it| definition.get(it).is_some())
 }
 
 /// The keys that a policy of this kind may have.
@@ -527,6 +538,8 @@ group-by=1: 1 is not a valid group source (routing-key, group-id or "#,
         r#"header:NAME, with a name of 1 to 200 bytes)
 group-mode=1: 1 is not a valid group mode (ordered, fair or ordered-fair)
 group-batch-size=0: 0 is not a valid group batch size (1 to 65535)
+max-delivery-rate=0: 0 is not a valid max-delivery-rate (messages per second, or a text such as "#,
+        r#"5/min or 30/h; at least 1/h)
 max-age=-1: -1 is not a valid max age
 read-replicas=-1: -1 is not a valid number of read replicas (use 0 to 1000, or per-zone)
 stream-max-segment-size-bytes=-1: -1 is not a valid segment size

@@ -32,6 +32,8 @@ const DELAYED_RETRY: u8 = 14;
 const DROP_AFTER: u8 = 15;
 const DEDUPLICATION: u8 = 17;
 const GROUPING: u8 = 18;
+const DELIVERY_INTERVAL: u8 = 19;
+const PAUSED_UNTIL: u8 = 20;
 const STREAM: u8 = 25;
 const MQTT_STORE: u8 = 26;
 
@@ -137,6 +139,10 @@ pub struct QueueOptions {
     pub drop_after: Option<Box<[u8]>>,
     pub deduplication: Option<Deduplication>,
     pub grouping: Option<Grouping>,
+    /// The least time between two deliveries, in nanoseconds.
+    pub delivery_interval: Option<u64>,
+    /// Nothing is delivered before this time, in milliseconds since 1970.
+    pub paused_until: Option<u64>,
     /// Set for a stream, which has no other options.
     pub stream: Option<Retention>,
     /// Set for an internal queue with MQTT state, which has no other options.
@@ -196,6 +202,9 @@ impl QueueOptions {
         put(&mut out, DEDUPLICATION, deduplication.as_ref());
         let grouping = self.grouping.as_ref().map(Grouping::encode);
         put(&mut out, GROUPING, grouping.as_ref());
+        let interval = word(self.delivery_interval);
+        put(&mut out, DELIVERY_INTERVAL, interval.as_ref());
+        put(&mut out, PAUSED_UNTIL, word(self.paused_until).as_ref());
         put(
             &mut out,
             STREAM,
@@ -259,6 +268,8 @@ impl QueueOptions {
                 DROP_AFTER => options.drop_after = Some(Box::from(value)),
                 DEDUPLICATION => options.deduplication = Some(Deduplication::decode(value)?),
                 GROUPING => options.grouping = Some(Grouping::decode(value)?),
+                DELIVERY_INTERVAL => options.delivery_interval = Some(number(value)?),
+                PAUSED_UNTIL => options.paused_until = Some(number(value)?),
                 STREAM => options.stream = Some(Retention::decode(value)?),
                 MQTT_STORE => options.mqtt_store = Some(StoreOptions::decode(value)?),
                 _ => {}
@@ -358,6 +369,8 @@ mod tests {
                 messages: 1,
                 bytes: 2,
             }),
+            delivery_interval: Some(5),
+            paused_until: Some(u64::MAX),
             quorum: true,
             single_active_consumer: true,
             delays: true,

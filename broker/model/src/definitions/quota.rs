@@ -58,6 +58,8 @@ pub struct Quotas([Option<NonZeroU64>; Quota::ALL.len()]);
 pub struct DefaultQuotas {
     pub external_user: Quotas,
     pub connection: Quotas,
+    /// A user's own rate replaces that of `connection` for the user's connections.
+    pub is_replaced_by_user: bool,
 }
 
 impl Quotas {

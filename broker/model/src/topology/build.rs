@@ -21,7 +21,7 @@ use super::{
 use crate::definitions::links::Component;
 use crate::definitions::{
     BindingFields, BindingKey, ClientRule, ConnectionRow, ExchangeKey, ExchangeRow, IncarnationRow,
-    InitialVersion, Mute, OptionalCheck, ParameterKey, ParameterRow, Pattern, PermissionKey,
+    InitialVersion, Mute, OptionalCheck, ParameterKey, ParameterRow, Pattern, Pause, PermissionKey,
     PermissionRow, PolicyKey, PolicyKind, PolicyRow, Predeclared, QueueKey, RowError, RowStore,
     Selector, Tombstone, TopicPermissionKey, TopicPermissionRow, UserKey, UserRow, VhostKey,
     VhostLimits, VhostRow, kind,
@@ -310,6 +310,12 @@ impl Topology {
         } else if key == InitialVersion::KEY {
             let initial = row.as_ref().and_then(InitialVersion::of_row);
             self.initial_version = initial.unwrap_or_default();
+        } else if let Some(queue) = Pause::queue_of(key) {
+            let pauses = &mut self.indexes.pauses;
+            match row.as_ref().and_then(Pause::of_row) {
+                Some(pause) => pauses.insert(queue, Arc::new(pause)),
+                None => pauses.remove(&queue),
+            };
         } else if key == Mute::key(key.name) {
             let mutes = &mut self.indexes.mutes;
             match row.as_ref().and_then(Mute::of_row) {

@@ -17,7 +17,7 @@ use crate::definitions::{
     DEFAULT_LIMITS, DeadLetterTarget, Deduplication, DelayedRetry, Overflow, OwnQueue, PolicyKind,
     PolicyRow, QueueKind, QueueOptions, Retention,
     arguments::{age_millis, lenient_integer},
-    deduplication,
+    deduplication, delivery_rate,
     grouping::{self, Grouping},
     history_length,
     policy_settings::{self, SLOW_PUBLISH},
@@ -81,6 +81,8 @@ impl Topology {
     pub fn options(&self, queue: &Queue) -> QueueOptions {
         let mut options = self.requested_options(queue);
         self.adjust_for_mqtt(queue, &mut options);
+        let pause = self.pause(queue.id());
+        options.paused_until = pause.map(|it| it.until_ms.unwrap_or(u64::MAX));
         options
     }
 
@@ -141,6 +143,8 @@ impl Topology {
             drop_after: sources.by_policy("drop-after-header").map(Box::from),
             deduplication: sources.deduplication(),
             grouping: sources.grouping(),
+            delivery_interval: sources.delivery_rate().map(|it| it.0),
+            paused_until: None,
             stream: None,
             mqtt_store: None,
             expires_with_session: false,
@@ -239,15 +243,24 @@ impl Vhost {
         Sources::at(Some(self), queue, positions_in(known)).intake(headers)
     }
 
-    /// Whether `basic.nack` counts towards the queue's delivery limit, if a policy decides that.
+    /// Whether `basic.nack` counts towards the queue's delivery limit, if its settings decide that.
     #[inline]
     #[must_use]
     pub fn counts_nack(&self, queue: &Queue) -> Option<bool> {
-        let sources = match self.cached(queue) {
+        self.cached_sources(queue).counts_nack()
+    }
+
+    /// Whether the queue's settings give it ordered groups.
+    #[must_use]
+    pub fn has_ordered_groups(&self, queue: &Queue) -> bool {
+        self.cached_sources(queue).has_ordered_groups()
+    }
+
+    fn cached_sources<'a>(&'a self, queue: &'a Queue) -> Sources<'a> {
+        match self.cached(queue) {
             Some(known) => Sources::at(Some(self), queue, positions_in(known)),
             None => self.match_and_cache(queue),
-        };
-        sources.counts_nack()
+        }
     }
 
     /// The number of messages from which the queue slows its publishers. Unlike [`Self::intake`],
@@ -365,7 +378,23 @@ impl<'a> Sources<'a> {
     #[inline]
     fn counts_nack(&self) -> Option<bool> {
         let mut policies = [self.operator, self.user].into_iter().flatten();
-        policies.find_map(|it| it.get(policy_settings::COUNTS_NACK)?.as_bool())
+        let chosen = policies.find_map(|it| it.get(policy_settings::COUNTS_NACK)?.as_bool());
+        // A message that is always requeued would block its group forever. The default limit does
+        // not apply, because an outage would then discard messages that the user expects to stay.
+        let has_limit = || self.least("delivery-limit").is_some();
+        chosen.or_else(|| (self.has_ordered_groups() && has_limit()).then_some(true))
+    }
+
+    fn has_ordered_groups(&self) -> bool {
+        self.kind != QueueKind::Stream && self.grouping().is_some_and(|it| it.mode.is_ordered())
+    }
+
+    /// The lower rate of the two policies, with its interval in nanoseconds.
+    fn delivery_rate(&self) -> Option<(u64, &'a FieldValue)> {
+        let policies = [self.user, self.operator].into_iter().flatten();
+        let rates = policies.filter_map(|it| it.get(delivery_rate::KEY));
+        let intervals = rates.filter_map(|it| Some((delivery_rate::interval_nanos(it)?, it)));
+        intervals.max_by_key(|it| it.0)
     }
 
     fn forwards(&self) -> bool {

@@ -26,7 +26,7 @@ use warren_cluster_core::rows::{RowKey, Transaction, Version};
 use crate::definitions::mqtt::MqttLimits;
 use crate::definitions::{
     ExchangeKey, ExchangeRow, GENERATIONS_SINCE, HashingAlgorithm, IncarnationRow, InitialVersion,
-    Mute, NodeIncarnation, OptionalCheck, OwnQueue, ParameterRow, Pattern, PermissionRow,
+    Mute, NodeIncarnation, OptionalCheck, OwnQueue, ParameterRow, Pattern, Pause, PermissionRow,
     QueueKind, RowStore, Tombstone, TopicPermissionRow, UserRow, VhostLimits, VhostRow, changes,
 };
 use crate::ids::{QueueId, SessionId};
@@ -166,6 +166,7 @@ struct Indexes {
     parameters: OrdMap<Arc<str>, (Version, Arc<ParameterRow>)>,
     /// The mutes of health findings, by their ids.
     mutes: OrdMap<Arc<str>, Arc<Mute>>,
+    pauses: OrdMap<QueueId, Arc<Pause>>,
     usage: Usage,
     web_sessions: web_sessions::ByDigest,
     link_states: link_states::ByKey,
@@ -504,6 +505,22 @@ impl Topology {
     #[must_use]
     pub fn mute(&self, id: &str) -> Option<&Arc<Mute>> {
         self.indexes.mutes.get(id)
+    }
+
+    /// The pauses of queues, including those that have ended or whose queues are deleted.
+    pub fn pauses(&self) -> impl Iterator<Item = (QueueId, &Arc<Pause>)> {
+        self.indexes.pauses.iter().map(|(id, pause)| (*id, pause))
+    }
+
+    /// The queue's pause, which may have ended.
+    #[must_use]
+    pub fn pause(&self, queue: QueueId) -> Option<&Arc<Pause>> {
+        self.indexes.pauses.get(&queue)
+    }
+
+    #[must_use]
+    pub fn active_pause(&self, queue: QueueId, now_ms: u64) -> Option<&Arc<Pause>> {
+        self.pause(queue).filter(|it| !it.has_ended(now_ms))
     }
 
     /// The connections and channels that count towards a vhost's limits.

@@ -28,6 +28,14 @@ pub struct Policy {
     is_idle: bool,
 }
 
+impl Policy {
+    /// Whether the policy's pattern matches the name.
+    #[must_use]
+    pub fn matches(&self, name: &[u8]) -> bool {
+        !self.is_disabled && self.pattern.matches(name)
+    }
+}
+
 /// The policies of a vhost, sorted by kind and then by descending precedence.
 #[derive(Clone, Debug, Default)]
 pub struct Policies {
@@ -121,6 +129,12 @@ impl Policies {
         enabled.for_each(|it| it.pattern.precompile());
     }
 
+    /// The enabled policies that give queues ordered groups.
+    pub fn ordering(&self) -> impl Iterator<Item = &Policy> {
+        let all = self.iter().map(|it| -> &Policy { it });
+        all.filter(|it| !it.is_disabled && policy_settings::has_ordered_groups(&it.row.definition))
+    }
+
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Policy>> {
         self.list.iter()
     }
@@ -155,8 +169,6 @@ impl Policies {
         takes: impl Fn(&PolicyRow) -> bool,
     ) -> Option<usize> {
         let mut policies = self.iter();
-        policies.position(|it| {
-            it.kind == kind && !it.is_disabled && takes(&it.row) && it.pattern.matches(name)
-        })
+        policies.position(|it| it.kind == kind && takes(&it.row) && it.matches(name))
     }
 }

@@ -369,7 +369,7 @@ async fn stop(broker: &Arc<Broker>, cluster: &Cluster, is_member: bool) -> i32 {
         clients_until - within / 4,
     )
     .await;
-    broker.begin_stop();
+    broker.begin_stop(broker.config().shutdown_timeout * 3 / 8);
     let is_done = || broker.sessions().count() == 0 && warren_http::routes::gets_have_ended();
     poll_until(is_done, clients_until).await;
     if !warren_http::routes::gets_have_ended() {

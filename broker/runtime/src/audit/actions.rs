@@ -3,8 +3,8 @@
 
 /// The kinds of definitions, and the verbs that apply to each of them.
 const DEFINITIONS: &str = "binding definition exchange mqtt-ban mqtt-trace mute operator-policy \
-                           parameter permission policy queue topic-permission user vhost \
-                           vhost-limits vhost-protection vhost-tracing";
+                           parameter permission policy queue queue-pause topic-permission user \
+                           vhost vhost-limits vhost-protection vhost-tracing";
 const CHANGES: &str = "create change delete";
 
 /// Other kinds, with their verbs.

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use warren_broker_core::definitions::links::Component;
 use warren_broker_core::definitions::{
     BindingKey, DestinationKind, ExchangeKey, ExchangeRow, InitialVersion, Mute, ParameterKey,
-    ParameterRow, PermissionKey, PermissionRow, PolicyKey, PolicyKind, PolicyRow, QueueKey,
+    ParameterRow, Pause, PermissionKey, PermissionRow, PolicyKey, PolicyKind, PolicyRow, QueueKey,
     QueueRow, RowError, Selector, TopicPermissionKey, TopicPermissionRow, UserKey, UserRow,
     VhostKey, VhostRow, kind,
 };
@@ -163,6 +163,9 @@ fn parameter_of(topology: &Topology, key: ParameterKey<'_>) -> Option<ParameterR
     }
     if key == Mute::key(key.name) {
         return Some(topology.mute(key.name)?.to_row());
+    }
+    if let Some(queue) = Pause::queue_of(key) {
+        return Some(topology.pause(queue)?.to_row());
     }
     let vhost = topology.vhost(key.vhost)?;
     if let Some((kind, selector)) = Selector::of_key(key) {
@@ -353,6 +356,13 @@ impl RowChange {
         } else if Component::from_name(key.component).is_some() {
             let event = describe("parameter")?.with("component", key.component);
             event.vhost(key.vhost).name(key.name)
+        } else if Pause::queue_of(key).is_some() {
+            let row = self.after.as_ref().or(self.before.as_ref());
+            let row = row.map(|it| ParameterRow::decode(it)).transpose()?;
+            let pause = row.as_ref().and_then(Pause::of_row).unwrap_or_default();
+            describe("queue-pause")?
+                .vhost(&pause.vhost)
+                .name(&pause.queue)
         } else if key == Mute::key(key.name) {
             describe("mute")?.name(key.name)
         } else if let Some((kind, selector)) = Selector::of_key(key) {

@@ -104,17 +104,24 @@ impl Broker {
         self.admission.leave();
     }
 
-    /// Closes all sessions, including those that open later.
-    pub fn begin_stop(&self) {
+    /// Closes all sessions, including those that open later. Workers of ordered groups first get up
+    /// to `millis` to finish.
+    pub fn begin_stop(&self, millis: u64) {
         self.admission.stop();
-        self.sessions.put_all(&close_event(STOP_TEXT));
+        self.close_all(STOP_TEXT, millis);
+    }
+
+    fn close_all(&self, text: &str, millis_max: u64) {
+        let millis = millis_max.min(self.config.channels.worker_finish_seconds * 1000);
+        let text = text.into();
+        self.sessions.put_all(&Event::Finish { text, millis });
     }
 
     /// Enters or leaves maintenance mode, in which clients must use other nodes.
     pub fn set_draining(&self, draining: bool) {
         if self.admission.set_draining(draining) {
             tracing::info!("entering maintenance mode: closing client connections");
-            self.sessions.put_all(&close_event(DRAIN_TEXT));
+            self.close_all(DRAIN_TEXT, u64::MAX);
         }
     }
 
@@ -123,7 +130,7 @@ impl Broker {
         self.admission.set_suspended(suspended);
         if suspended {
             tracing::info!("entering maintenance mode: closing client connections");
-            self.sessions.put_all(&close_event(DRAIN_TEXT));
+            self.close_all(DRAIN_TEXT, u64::MAX);
         }
     }
 

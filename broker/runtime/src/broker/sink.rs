@@ -14,6 +14,7 @@ use warren_broker_core::event_exchange::ChangedPolicies;
 use warren_broker_core::ids::SessionId;
 use warren_broker_core::node::{self, Driver, LaneInput, LaneOutputs, NODE, NodeTask, Notice};
 use warren_broker_core::operations::NodeIncarnation;
+use warren_broker_core::quotas::MeterDirectory;
 use warren_broker_core::shard::Shard;
 use warren_broker_core::topology::Topology;
 use warren_cluster::{Handle, Sink};
@@ -29,6 +30,10 @@ const LEADERSHIPS: &str = "warren_leaderships_gained_total";
 const ROUTING_GAP_CLOSES: &str = "warren_routing_gap_connections_closed_total";
 
 impl Driver for &Broker {
+    fn meters(&self) -> &dyn MeterDirectory {
+        &*self.quotas
+    }
+
     fn definitions_are_fresh(&self) -> bool {
         // The lane is not set yet while its first outputs are processed.
         let lane = self.lane.get();

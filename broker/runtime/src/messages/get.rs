@@ -70,7 +70,7 @@ pub struct FetchedMessage {
 
 /// Takes messages out of a queue. Unsettled messages are requeued when it is dropped.
 pub struct Getter {
-    driver: Driver,
+    pub(super) driver: Driver,
     queue: ShortString,
     /// The number of messages that it may still get.
     left: u64,

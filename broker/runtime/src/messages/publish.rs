@@ -36,7 +36,7 @@ pub fn publish<'a>(
 }
 
 pub(super) struct Publisher {
-    driver: Driver,
+    pub(super) driver: Driver,
     frame_max: u32,
     /// If set, every message goes to this queue and keeps its own exchange and routing key.
     pub(super) queue: Option<ShortString>,

@@ -58,8 +58,11 @@ impl Transfer {
     ) -> BoxFuture<'a, Result<Self, Error>> {
         Box::pin(async move {
             target.check(broker, &caller.vhost, &queue)?;
-            let source = Getter::open(broker, caller, queue, count).await?;
-            let publisher = Publisher::open(broker, caller, matches!(target, Target::Queue(_)))?;
+            let mut source = Getter::open(broker, caller, queue, count).await?;
+            let mut publisher =
+                Publisher::open(broker, caller, matches!(target, Target::Queue(_)))?;
+            source.driver.session.begin_transfer();
+            publisher.driver.session.begin_transfer();
             Ok(Self {
                 broker: Arc::clone(broker),
                 vhost: Arc::clone(&caller.vhost),
@@ -158,6 +161,7 @@ pub(crate) async fn copy_to_queue(
         });
         messages.truncate(refused.as_ref().map_or(usize::MAX, |(at, _)| *at));
         let mut publisher = Publisher::open(broker, caller, true)?;
+        publisher.driver.session.begin_transfer();
         publisher.queue = Some(short("queue name", &queue)?.to_short_string());
         let mut outcomes = publisher.publish(&messages).await;
         outcomes.extend(refused.map(|(_, error)| Err(error)));

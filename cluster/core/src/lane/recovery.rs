@@ -517,8 +517,8 @@ fn corrupt(cause: &'static str) -> Malformed {
 ///
 /// A shard gives a known incarnation its existing origin, with all recorded outcomes. An old copy
 /// of the data directory or a lost write can repeat an incarnation, so random bits are added to
-/// distinguish the processes. Only 15 bits are used, because the count of claims needs 16 bits below them,
-/// and can carry into them.
+/// distinguish the processes. Only 15 bits are used, because the count of claims needs 16 bits
+/// below them, and can carry into them.
 fn origin<T: Copy>(shard: ShardId, options: &Options) -> Origin<T> {
     let random = options.seed & u64::from(u16::MAX >> 1);
     Origin::new(origin::Options {

@@ -37,7 +37,8 @@ pub struct Header {
     pub begun: Position,
     /// The first log segment that may hold entries which no checkpoint includes.
     pub replay_from: u32,
-    /// The first segment of compacted bodies that may have a copy which the checkpoint does not know.
+    /// The first segment of compacted bodies that may have a copy which the checkpoint does not
+    /// know.
     pub compacted: u32,
     /// The shard's log records before this position belong to a removed replica, and are ignored.
     pub floor: Position,

@@ -21,7 +21,8 @@ const REFERENCE_BYTES: u64 = 28;
 /// The space of the smallest checkpoint, which is one block of the file system.
 const CHECKPOINT_BYTES_MIN: u64 = 4096;
 
-/// The log counts as full from this segment number on. The remaining numbers let consumers empty it.
+/// The log counts as full from this segment number on. The remaining numbers let consumers empty
+/// it.
 pub(super) const NUMBERS_MAX: u32 = SegmentId::NUMBERS - (1 << 20);
 /// Compaction becomes more eager once the free space is less than this multiple of the dead bytes.
 const FREE_PER_DEAD_BYTE: u64 = 3;

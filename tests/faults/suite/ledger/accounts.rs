@@ -74,6 +74,9 @@ pub(super) struct Allowance {
     pub(super) each: u64,
     /// Further copies that the messages share, in addition to `each`.
     pub(super) shared: u64,
+    /// Whether a copy may arrive after a later message of its group. Planned operations do not
+    /// allow that, because workers finish before their connections are closed.
+    pub(super) may_be_late: bool,
 }
 
 /// Maps the number of a message to its ordered group.
@@ -86,8 +89,8 @@ pub(super) struct Account {
     copies: BTreeMap<u64, u64>,
     corrupt: Vec<String>,
     group_of: Option<GroupOf>,
-    /// With ordered groups, the messages in the order of their first arrival.
-    arrivals: Vec<u64>,
+    /// With ordered groups, the messages in the order of arrival, and whether each is a repetition.
+    arrivals: Vec<(u64, bool)>,
     /// The discards that the broker counted while only these messages were published. The metric
     /// is inexact around a leader change, so other messages may be discarded without a count.
     counted: Vec<(Range<u64>, u64)>,
@@ -111,7 +114,7 @@ pub(super) enum Finding {
         excess: u64,
     },
     NeverPublished(Vec<u64>),
-    /// Messages that first arrived after a later message of their ordered group.
+    /// Messages that arrived after a later message of their ordered group.
     Overtaken(Vec<u64>),
     /// The beginnings of bodies that no publisher of the flow has created.
     Corrupt(Vec<String>),
@@ -127,8 +130,9 @@ impl Account {
     }
 
     pub(super) fn receive(&mut self, number: u64) {
-        if self.group_of.is_some() && !self.copies.contains_key(&number) {
-            self.arrivals.push(number);
+        if self.group_of.is_some() {
+            self.arrivals
+                .push((number, self.copies.contains_key(&number)));
         }
         *self.copies.entry(number).or_default() += 1;
     }
@@ -207,8 +211,10 @@ impl Account {
         let group_of = self.group_of?;
         let mut highest = BTreeMap::<u64, u64>::new();
         let mut numbers = Vec::new();
-        for &number in &self.arrivals {
-            if published.confirmed.contains(&number) {
+        for &(number, is_repeated) in &self.arrivals {
+            let excuses = |it: &Allowance| it.may_be_late && it.numbers.contains(&number);
+            let is_excused = is_repeated && self.allowances.iter().any(excuses);
+            if published.confirmed.contains(&number) && !is_excused {
                 let highest = highest.entry(group_of(number)).or_default();
                 match number < *highest {
                     true => numbers.push(number),

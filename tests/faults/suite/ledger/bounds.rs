@@ -75,6 +75,9 @@ impl Path {
             shared: consumers * u64::from(PREFETCH) * disruption.interruptions
                 + link_window * (disruption.interruptions + UNPLANNED_INTERRUPTIONS)
                 + retries * (numbers.end - numbers.start),
+            may_be_late: disruption.crashes + links > 0
+                || disruption.is_restore
+                || disruption.is_interrupted_migration,
             numbers,
         }
     }

@@ -144,6 +144,15 @@ pub(super) fn ledger_notices_messages_that_their_group_has_overtaken(
     for number in [101, 1, 0, 4, 2, 3].into_iter().chain(5..100) {
         account.receive(number);
     }
+    expect(&account, &[Finding::Overtaken(vec![2])])?;
+    account.receive(50);
+    let path = Path {
+        is_consumed: true,
+        ..Path::default()
+    };
+    account.allow(path.allowance(0..100, Disruption::graceful(1)));
+    expect(&account, &[Finding::Overtaken(vec![2, 50])])?;
+    account.allow(path.allowance(0..100, Disruption::crashes(1)));
     expect(&account, &[Finding::Overtaken(vec![2])])
 }
 

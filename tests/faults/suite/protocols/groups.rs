@@ -137,8 +137,14 @@ pub(super) fn federated_queue_fetches_other_groups_while_one_is_blocked(
     queue.create(&upstream, "ordered", "header:customer")?;
     site.define("federation-upstream", "up", json!({ "uri": upstream.uri }))?;
     let definition = json!({ "federation-upstream": "up", "group-by": "header:customer" });
-    let policy = json!({ "pattern": "^jobs$", "apply-to": "queues", "definition": definition });
-    site.put("policies", "jobs", &policy)?;
+    let mut policy = json!({ "pattern": "^jobs$", "apply-to": "queues", "definition": definition });
+    // Only an import accepts this combination, so that older backups can be restored.
+    site.api
+        .must(400, "PUT /api/policies/%2F/jobs", &policy.to_string())?;
+    (policy["name"], policy["vhost"], policy["priority"]) = ("jobs".into(), "/".into(), 0.into());
+    let definitions = json!({ "policies": [policy] }).to_string();
+    site.api.must(204, "POST /api/definitions", &definitions)?;
+    await_problem(&node, "order-not-kept")?;
     site.bind("amq.topic", "jobs", "jobs.*")?;
 
     // The queue has a backlog before it has a consumer, so the link never finds it empty.
@@ -184,7 +190,115 @@ pub(super) fn groups_apply_to_restored_messages(
     running.stop()
 }
 
+pub(super) fn protocols_obey_pauses_and_delivery_rates(
+    context: &Context,
+    runtime: &Runtime,
+) -> Result<()> {
+    let _entered = runtime.enter();
+    let mut node = Node::new(context, "pauses")?;
+    configure(&mut node);
+    let running = node.start()?;
+    let site = Site::of(runtime, &node, "%2F")?;
+    for protocol in [
+        Protocol::Amqp091,
+        Protocol::Amqp10,
+        Protocol::Mqtt,
+        Protocol::Stomp,
+    ] {
+        let name = format!("paused-{protocol:?}");
+        let queue = Queue {
+            protocol,
+            ..Queue::new(runtime, &node, &name)
+        };
+        queue
+            .check_pause_and_rate(&site)
+            .with_context(|| format!("queue {name}"))?;
+    }
+    let policy =
+        json!({ "pattern": "^paused-Stomp$", "priority": 9, "definition": { "max-length": 9 } });
+    let reply = site
+        .api
+        .must(201, "PUT /api/policies/%2F/other", &policy.to_string())?;
+    ensure!(
+        reply.header("warning").is_some(),
+        "the order has ended without a warning"
+    );
+    await_problem(&node, "order-not-kept")?;
+
+    site.api
+        .must(404, "PUT /api/queues/%2F/missing/pause", "{}")?;
+    site.api.must(
+        400,
+        "PUT /api/queues/%2F/paused-Stomp/pause",
+        r#"{"seconds":-1}"#,
+    )?;
+    site.api.must(
+        204,
+        "PUT /api/queues/%2F/paused-Stomp/pause",
+        r#"{"seconds":3600}"#,
+    )?;
+    running.kill()?;
+    let running = node.start()?;
+    await_problem(&node, "queue-paused")?;
+    eventually(|| {
+        let events = done(&node, &["audit"])?;
+        ensure!(
+            events.contains("queue-pause") && events.contains("guest"),
+            "{events}"
+        );
+        Ok(())
+    })?;
+    running.stop()
+}
+
+fn await_problem(node: &Node, kind: &str) -> Result<()> {
+    eventually(|| {
+        let health = crate::http::api(node, "/api/problems")?.to_string();
+        ensure!(health.contains(kind), "{kind} is missing in {health}");
+        Ok(())
+    })
+}
+
 impl<'a> Queue<'a> {
+    fn check_pause_and_rate(&self, site: &Site<'_>) -> Result<()> {
+        let set_rate = |rate: &str| {
+            let definition = json!({ "group-by": "header:customer", "max-delivery-rate": rate });
+            let policy =
+                json!({ "pattern": self.name, "apply-to": "queues", "definition": definition });
+            site.put("policies", self.name, &policy)
+        };
+        let name = self.full_name();
+        let await_ready = |count: u64| {
+            eventually(|| {
+                let report = admin::json(self.node, &["queue", "groups", &name])?;
+                let ready = report["largest"].as_array().into_iter().flatten();
+                let ready: u64 = ready.filter_map(|it| it["ready"].as_u64()).sum();
+                ensure!(ready == count, "{report}");
+                Ok(())
+            })
+        };
+        self.create(site, "ordered", "header:customer")?;
+        set_rate("1/h")?;
+        done(self.node, &["queue", "pause", &name, "--reason", "a test"])?;
+        let mut worker = self.worker(0)?;
+        self.fill(site)?;
+        await_ready(4)?;
+        done(self.node, &["queue", "resume", &name])?;
+        worker.process(&["a1"])?;
+        await_ready(3)?;
+        set_rate("5 per second")?;
+        worker.hold("a2")?;
+        worker.process(&["b1"])?;
+        worker.leave()
+    }
+
+    fn full_name(&self) -> String {
+        match self.protocol {
+            Protocol::Mqtt => format!("mqtt-share-workers/{}/+", self.name),
+            _ => self.name.to_owned(),
+        }
+    }
+
     fn new(runtime: &'a Runtime, node: &'a Node, name: &'a str) -> Self {
         Self {
             runtime,
@@ -306,10 +420,7 @@ impl<'a> Queue<'a> {
     }
 
     fn await_single_blocked_group(&self) -> Result<()> {
-        let name = match self.protocol {
-            Protocol::Mqtt => format!("mqtt-share-workers/{}/+", self.name),
-            _ => self.name.to_owned(),
-        };
+        let name = self.full_name();
         eventually(|| {
             let report = admin::json(self.node, &["queue", "groups", &name])?;
             let blocked = &report["blocked"][0];

@@ -29,6 +29,7 @@ pub(crate) const TESTS: crate::Tests = crate::Tests {
         diagnosis::protocols_log_errors_and_list_no_session_stores,
         failover::protocols_keep_their_state_when_a_node_is_killed,
         groups::protocols_keep_groups_in_order_and_let_them_take_turns,
+        groups::protocols_obey_pauses_and_delivery_rates,
         loads::protocols_carry_checked_loads,
         stream_checks::protocols_share_streams_with_stream_clients,
     ],

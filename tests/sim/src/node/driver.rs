@@ -10,6 +10,7 @@ use warren_broker_core::node::{
     self, Destination, Driver, LaneInput, LaneOutputs, NODE, NodeTask, Notice, destination_of,
 };
 use warren_broker_core::operations::NodeIncarnation;
+use warren_broker_core::quotas::MeterDirectory;
 use warren_broker_core::shard::effect::Effect;
 use warren_broker_core::topology::Topology;
 use warren_cluster_core::ids::ShardId;
@@ -23,6 +24,10 @@ use crate::trace::Trace;
 impl Driver for Node {
     fn definitions_are_fresh(&self) -> bool {
         self.beginning.now() < self.lane.definitions_valid_until()
+    }
+
+    fn meters(&self) -> &dyn MeterDirectory {
+        &*self.options.session.endpoint.meters
     }
 
     fn home(&self) -> NodeIncarnation {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use warren_broker_core::definitions::{DefaultQuotas, Quotas};
+use warren_broker_core::definitions::{DefaultQuotas, Quota, Quotas};
 use warren_broker_core::operations::limits;
 use warren_broker_core::quotas::{Meters, Report, Sharing, StoredBytes, Tenant};
 use warren_cluster_core::ids::{Instant, ShardId};
@@ -58,7 +58,11 @@ impl Node {
             let sums = periods.stored.measure(
                 shard,
                 |cursor| self.lane.machine(shard)?.measure(cursor),
-                |id| Some(Arc::clone(&self.topology.queue(id)?.vhost)),
+                |id| {
+                    let vhost = self.topology.vhost(&self.topology.queue(id)?.vhost)?;
+                    let limit = vhost.limits().quotas.limit(Quota::StoredBytes);
+                    Some((Arc::clone(vhost.name()), limit.unwrap_or(u64::MAX)))
+                },
             );
             shards.extend(sums.map(|it| (shard, it)));
         }

@@ -20,7 +20,10 @@ use crate::amqp091::fault::Fault;
 use crate::client::{Lifecycle as _, Phase};
 use crate::discards::Discard;
 use crate::endpoint::context::StepContext;
+use crate::endpoint::flow::quotas::Stores;
+use crate::endpoint::producer::Publish;
 use crate::shard::input::Verdict;
+use warren_protocol::ContentHeader;
 
 /// An incomplete body frame is consumed in parts once this many of its bytes have arrived.
 const PARTIAL_FRAME_BYTES: usize = 2048;
@@ -42,13 +45,52 @@ impl Session {
         self.conn.endpoint.must_block_content(cx) && matches!(self.conn.phase, Phase::Open)
     }
 
-    /// Whether this frame of a publish must stay unread. A quota holds only the first frame.
+    /// Whether the frame is part of a publish that may have to stay unread.
     #[inline]
-    fn holds_frame(&self, frame: &Frame<'_>, cx: &StepContext<'_, '_>) -> bool {
-        self.conn.endpoint.must_block_publish(cx)
+    fn may_hold_frame(&self, frame: &Frame<'_>, cx: &StepContext<'_, '_>) -> bool {
+        let endpoint = &self.conn.endpoint;
+        (endpoint.must_block_content(cx) || endpoint.is_over_quota(cx.now))
             && self.conn.is_open()
             && publishes(frame)
-            && (frame.kind == FrameKind::Method || self.holds_publishers(cx))
+    }
+
+    /// Returns true if that frame must stay unread. `behind` is the input after it. A quota holds
+    /// only the first frame, and needs the message's headers to find its queues.
+    #[cold]
+    fn hold_frame(
+        &mut self,
+        frame: &Frame<'_>,
+        behind: &[u8],
+        cx: &mut StepContext<'_, '_>,
+    ) -> bool {
+        let endpoint = &mut self.conn.endpoint;
+        if !endpoint.must_block_content(cx) {
+            let method = (frame.kind == FrameKind::Method).then(|| Method::parse(frame.payload));
+            let Some(Ok(Method::BasicPublish(method))) = method else {
+                return false;
+            };
+            let publish = Publish {
+                exchange: method.exchange.as_bytes(),
+                routing_key: method.routing_key.as_bytes(),
+                ..Publish::default()
+            };
+            let next = match frame::parse(behind, self.conn.wire.frame_max) {
+                Ok(None) => return true,
+                next => next.ok().flatten().map(|it| it.0),
+            };
+            let header =
+                next.filter(|it| (it.kind, it.channel) == (FrameKind::Header, frame.channel));
+            let holds = match header.and_then(|it| ContentHeader::parse(it.payload).ok()) {
+                Some(header) => endpoint.quota_holds(&publish, header.properties, cx),
+                // Another channel's frame is in between, so the message may go to any queue.
+                None => endpoint.quota_holds_copies(&[], Stores::Message, cx.now),
+            };
+            if !holds {
+                return false;
+            }
+        }
+        endpoint.block_publish(cx);
+        true
     }
 
     /// Whether the frame begins a publish that has to wait for an import.
@@ -103,8 +145,10 @@ impl Session {
                 continue;
             }
             match frame::parse(rest, self.conn.wire.frame_max) {
-                Ok(Some((frame, _))) if self.holds_frame(&frame, cx) => {
-                    self.conn.endpoint.block_publish(cx);
+                Ok(Some((frame, used)))
+                    if self.may_hold_frame(&frame, cx)
+                        && self.hold_frame(&frame, &rest[used..], cx) =>
+                {
                     return at;
                 }
                 Ok(Some((frame, _)))

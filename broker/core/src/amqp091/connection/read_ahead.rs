@@ -14,6 +14,7 @@ use crate::amqp091::channel::table::ChannelSlot;
 use crate::amqp091::channel::{Mode, Wait};
 use crate::client::{Ahead, Behind, Deferred};
 use crate::endpoint::context::StepContext;
+use crate::endpoint::flow::quotas::Stores;
 use crate::endpoint::producer::Publish;
 
 fn settles(method: &Method<'_>) -> bool {
@@ -148,6 +149,7 @@ impl Session {
             mandatory: method.mandatory,
             unreachable: false,
             native: &[],
+            stores: Stores::OnlyCopies,
         };
         let endpoint = &mut self.conn.endpoint;
         match endpoint.may_publish(&publish, Properties::EMPTY, cx) {

@@ -21,6 +21,7 @@ use super::connection::ConnectionState;
 use super::fault::Fault;
 use crate::client::memory_budget::CHECK_MILLIS;
 use crate::endpoint::context::StepContext;
+use crate::endpoint::flow::quotas::Stores;
 use crate::endpoint::producer::Publish;
 use crate::exception::Exception;
 use crate::message::native_frames;
@@ -127,6 +128,7 @@ impl Channel {
                     .lookups
                     .is_unreachable((key, properties), &conn.endpoint, cx),
             native: &[],
+            stores: Stores::OnlyCopies,
         };
         self.publish(&publish, whole.properties, whole.body, conn, cx)?;
         Ok((whole.frame_bytes, Handled::Yes))
@@ -291,6 +293,7 @@ impl Channel {
             mandatory: content.mandatory,
             unreachable: content.unreachable,
             native: &content.native,
+            stores: Stores::OnlyCopies,
         };
         let properties = Properties::from_raw(&body.properties);
         self.publish(&publish, properties, &body.bytes, conn, cx)
@@ -411,6 +414,7 @@ fn check_before_body(
         mandatory: publish.mandatory,
         unreachable: false,
         native: &[],
+        stores: Stores::OnlyCopies,
     };
     let allowed = conn.endpoint.may_publish(&publish, Properties::EMPTY, cx);
     allowed.map(drop).map_err(publish_fault)

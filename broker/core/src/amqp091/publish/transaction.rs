@@ -24,7 +24,9 @@ use crate::amqp091::fault::Fault;
 use crate::endpoint::consumer::settle::SettleBarrier;
 use crate::endpoint::consumer::unacked::Unacked;
 use crate::endpoint::context::StepContext;
+use crate::endpoint::flow::quotas::Stores;
 use crate::endpoint::producer::Publish;
+use crate::endpoint::producer::accounting::Fate;
 use crate::endpoint::spans::{OpenSpans, Operation, Outcome};
 use crate::ids::{QueueId, Token};
 use crate::message::{self, MessageParts};
@@ -268,6 +270,7 @@ impl Channel {
             mandatory: kept.mandatory,
             unreachable: kept.unreachable,
             native: &[],
+            stores: Stores::OnlyCopies,
         };
         if !kept.found.is_empty() && self.route_again(&publish, &parts, conn, cx) {
             return;
@@ -279,8 +282,12 @@ impl Channel {
             producer.publish_reply(&publish, properties, parts.body, endpoint, cx)
         } else {
             let is_returned = publish.mandatory && !publish.unreachable;
-            producer.count_unroutable(&publish, parts.body, is_returned, endpoint);
-            endpoint.charge_publish(&parts, 0, cx.now);
+            producer.account(
+                &parts,
+                Fate::unroutable(&publish, is_returned),
+                endpoint,
+                cx,
+            );
             is_returned
         };
         if is_returned {

@@ -61,9 +61,9 @@ fn pipelined_methods_are_executed_in_order() {
     consume("", "t", true).encode_frame(1, &mut bytes);
     world.bytes(client, &bytes);
     assert!(world.said(client).is_empty());
-    assert!(world.session(client).holds_input());
+    assert!(world.session(client).defers_end_of_input());
     world.release();
-    assert!(!world.session(client).holds_input());
+    assert!(!world.session(client).defers_end_of_input());
     assert_eq!(
         world.said(client),
         [

@@ -37,4 +37,5 @@ mod spans;
 mod trace;
 mod transactions;
 pub(crate) mod unsent;
+mod workers;
 pub(crate) mod world;

@@ -175,7 +175,8 @@ fn global_prefetch_holds_back_a_no_ack_consumer_and_loses_nothing() {
             true => world.disconnect(client),
             false => cancel(&mut world, client, "auto"),
         }
-        assert_eq!(drain(&mut world, other, "q2", true), "e!");
+        let expected = if disconnects { "e!" } else { "e" };
+        assert_eq!(drain(&mut world, other, "q2", true), expected);
     }
 }
 

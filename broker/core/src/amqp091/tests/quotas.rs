@@ -6,8 +6,10 @@ use warren_cluster_core::ids::ShardId;
 use warren_protocol::methods::{BasicAck, QueueDeclare};
 use warren_protocol::{FieldTable, Properties, Table};
 
-use super::consumers::consume;
+use super::consumers::{basic_get, consume};
+use super::delivery_order::drain;
 use super::discards::levels;
+use super::exchange_types::{self, exchange};
 use super::external;
 use super::limits::open;
 use super::world::{World, publish_frames, short};
@@ -41,13 +43,18 @@ impl Periods {
 
     /// Ends enough periods for all earlier messages to count as measured.
     pub(crate) fn measure(&mut self, world: &World) {
+        let quotas = Tenant::Vhost("/".into()).quotas(&world.topology, &DefaultQuotas::default());
+        let limit = quotas.limit(Quota::StoredBytes).unwrap_or(u64::MAX);
         for _ in 0..4 {
             let shards = (1..).map(ShardId).zip(world.lane.shards());
             let shards = shards.filter_map(|(id, shard)| {
                 Some((
                     id,
-                    self.stored
-                        .measure(id, |at| shard.measure(at), |_| Some("/".into()))?,
+                    self.stored.measure(
+                        id,
+                        |at| shard.measure(at),
+                        |_| Some(("/".into(), limit)),
+                    )?,
                 ))
             });
             let shards = shards.collect();
@@ -157,7 +164,7 @@ fn publisher_of_a_full_vhost_unblocks_itself_by_consuming() {
     let client = world.connect();
     world.publish(client, 1, "q1", &"x".repeat(1000));
     periods.measure(&world);
-    world.publish(client, 1, "q2", "waits");
+    world.publish(client, 1, "q1", "waits");
     assert!(
         world
             .said(client)
@@ -175,11 +182,112 @@ fn publisher_of_a_full_vhost_unblocks_itself_by_consuming() {
             multiple: false,
         },
     );
-    assert!(wait(&mut world, client, 1000).is_empty());
+    let mut said = wait(&mut world, client, 1000);
     periods.measure(&world);
-    assert_eq!(periods.stored_bytes(), 0);
-    assert_eq!(wait(&mut world, client, 1000), ["0 connection.unblocked()"]);
-    assert_eq!(levels(&world, "q2").ready, 1);
+    said.extend(wait(&mut world, client, 1000));
+    assert_eq!(said[0], "0 connection.unblocked()");
+    assert!(said[1].ends_with("waits"), "{said:?}");
+}
+
+/// Publishes, with a measurement after each message, until the client is blocked. Returns the
+/// stored bytes.
+fn fill(world: &mut World, periods: &mut Periods, client: usize, queue: &str) -> u64 {
+    for _ in 0..1000 {
+        world.publish(client, 1, queue, &"x".repeat(100));
+        periods.measure(world);
+        if wait(world, client, 250).concat().contains("is reached") {
+            return periods.stored_bytes();
+        }
+    }
+    panic!("the publisher to {queue} is never blocked");
+}
+
+#[test]
+fn full_vhost_has_limited_space_for_other_queues_and_for_workers() {
+    let mut world = World::new();
+    let mut periods = Periods::start(&mut world, Quota::StoredBytes, Some(20_000));
+    let [flooding, other, worker, idle] = [(); 4].map(|()| world.connect());
+    let mut percent =
+        |world: &mut World, client, queue| fill(world, &mut periods, client, queue) / 200;
+    assert_eq!(percent(&mut world, flooding, "q1"), 100);
+    world.queue("results", 1);
+    let beside = percent(&mut world, other, "q2");
+    assert!((110..=115).contains(&beside), "{beside}");
+    world.send(worker, 1, basic_get("q1", false));
+    assert_eq!(percent(&mut world, worker, "results"), 120);
+    world.publish(idle, 1, "unroutable", "stores nothing");
+    assert!(wait(&mut world, idle, 6000).is_empty());
+    assert_eq!(world.session(idle).info().state, State::Running);
+}
+
+#[test]
+fn delayed_copies_wait_for_space_and_are_not_lost() {
+    let mut world = World::new();
+    let mut periods = Periods::start(&mut world, Quota::StoredBytes, Some(20_000));
+    let client = world.connect();
+    let names = Vec::from_iter((0..10).map(|it| format!("copy{it}")));
+    names.iter().for_each(|it| _ = world.queue(it, 1));
+    let bindings = Vec::from_iter(names.iter().map(|it| (it.as_str(), "")));
+    let arguments = FieldTable::new().with("x-delayed-type", "fanout");
+    exchange(
+        &mut world,
+        client,
+        "x-delayed-message",
+        &arguments,
+        &bindings,
+    );
+    let headers = FieldTable::new().with("x-delay", 60_000);
+    for _ in 0..50 {
+        exchange_types::publish(&mut world, client, "", &headers, None);
+        periods.measure(&world);
+    }
+    world.wait_ms(60_000);
+    let mut arrived = 0;
+    for _ in 0..20 {
+        for _ in 0..10 {
+            periods.measure(&world);
+            assert!(
+                periods.stored_bytes() < 25_000,
+                "{}",
+                periods.stored_bytes()
+            );
+            world.wait_ms(250);
+        }
+        for name in &names {
+            arrived += levels(&world, name).ready;
+            drain(&mut world, client, name, true);
+        }
+    }
+    assert_eq!(arrived, 500);
+}
+
+#[test]
+fn rate_shows_its_reason_although_the_client_is_not_told() {
+    let mut world = World::new();
+    Periods::start(&mut world, Quota::Messages, Some(10));
+    let client = world.connect();
+    (0..30).for_each(|_| world.publish(client, 1, "q1", "x"));
+    assert!(world.said(client).is_empty());
+    let reason = world.session(client).info().blocked_reason;
+    assert!(reason.is_some_and(|it| it.contains("max-message-rate (10)")));
+}
+
+#[test]
+fn last_publishes_of_a_closed_connection_become_a_debt() {
+    let mut world = World::new();
+    Periods::start(&mut world, Quota::Messages, Some(10));
+    let client = world.connect();
+    (0..300).for_each(|_| world.publish(client, 1, "q1", "x"));
+    let now = world.now;
+    world.session(client).overdraw_rates_from(now);
+    wait(&mut world, client, 250);
+    assert_eq!(levels(&world, "q1").ready, 300);
+    let next = world.connect();
+    world.publish(next, 1, "q1", "x");
+    wait(&mut world, next, 20_000);
+    assert_eq!(levels(&world, "q1").ready, 300);
+    wait(&mut world, next, 10_000);
+    assert_eq!(levels(&world, "q1").ready, 301);
 }
 
 #[test]

@@ -50,6 +50,8 @@ pub(crate) struct HeldDeliveries {
     pub(crate) is_resuming: bool,
     /// Whether newer messages must wait too, because of an [`Admission::Hold`].
     pub(crate) stops_all: bool,
+    /// The channel's next delivery tag when it was last checked for being busy.
+    pub(crate) checked_tag: u64,
 }
 
 /// Why [`Consumers::deliver`] stopped.

@@ -4,6 +4,7 @@ use warren_protocol::ShortString;
 
 use super::deliver::{parts, with_delivery_count};
 use super::{Consumers, Subscription};
+use crate::definitions::delivery_rate::THROTTLES_SINCE;
 use crate::dispatch::work::Work;
 use crate::endpoint::Endpoint;
 use crate::endpoint::context::StepContext;
@@ -52,6 +53,8 @@ impl Consumers {
             holder: endpoint.holder(number),
             auto_ack,
             token,
+            ignores_throttle: endpoint.principal.exemptions.is_transfer
+                && cx.env.topology.cluster_version() >= THROTTLES_SINCE,
         };
         endpoint.request(queue.shard, input, cx.work);
         Ok(PendingGet {

@@ -261,6 +261,11 @@ impl HolderTable {
         })
     }
 
+    /// Gives the consumer new credit when its channel next settles a message.
+    pub(crate) fn await_credit(&mut self, channel: u16, number: u32) {
+        self.shared(channel).settled.insert(number);
+    }
+
     pub(super) fn end_shared(&mut self, channel: u16) {
         if let Some(all) = &mut self.shared {
             all.remove(&channel);

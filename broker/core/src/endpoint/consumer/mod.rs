@@ -25,6 +25,7 @@ use crate::dispatch::work::Work;
 use crate::exception::Exception;
 use crate::ids::{Holder, QueueId, Token};
 use crate::shard::input::{Attach, Input};
+use crate::topology::Topology;
 
 /// The settings of a new consumer.
 #[derive(Debug, Default)]
@@ -72,6 +73,10 @@ impl Consumers {
             next_tag: 1,
             counters: None,
         }
+    }
+
+    pub(crate) fn next_tag(&self) -> u64 {
+        self.next_tag
     }
 
     /// The next delivery tag.
@@ -198,6 +203,13 @@ impl Endpoint {
             return Err(Exception::new(ReplyCode::ConnectionForced, text));
         }
         Ok(())
+    }
+
+    pub(crate) fn has_ordered_groups(&self, holding: &HolderState, topology: &Topology) -> bool {
+        let found = topology
+            .vhost(self.vhost_name())
+            .zip(topology.queue(holding.queue));
+        found.is_some_and(|(vhost, queue)| vhost.has_ordered_groups(queue))
     }
 
     /// A holder of this session.

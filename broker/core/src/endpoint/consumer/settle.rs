@@ -156,7 +156,7 @@ impl Endpoint {
         }
     }
 
-    fn stop_deliveries(&self, holding: &HolderState, work: &mut Work) {
+    pub(crate) fn stop_deliveries(&self, holding: &HolderState, work: &mut Work) {
         let detach = Input::Detach {
             queue: holding.queue,
             holder: self.holder(holding.number),

@@ -17,10 +17,11 @@ use std::sync::Arc;
 
 use warren_cluster_core::ids::Instant;
 use warren_cluster_core::timing::HUNG_DISK_MILLIS;
-use warren_protocol::ReplyCode;
+use warren_protocol::{Properties, ReplyCode};
 
 use super::Endpoint;
 use super::context::StepContext;
+use super::producer::Publish;
 use crate::exception::Exception;
 use crate::ids::{QueueId, Token};
 use crate::shard::effect::Reply;
@@ -86,10 +87,16 @@ pub(crate) fn earliest(a: Option<Instant>, b: Option<Instant>) -> Option<Instant
 }
 
 impl Endpoint {
-    /// Whether the next publish has to wait. If so, the session calls [`Endpoint::block_publish`].
+    /// Whether this publish has to wait. If so, the session calls [`Endpoint::block_publish`].
     #[inline]
-    pub(crate) fn must_block_publish(&self, cx: &StepContext<'_, '_>) -> bool {
-        self.must_block_content(cx) || self.is_over_quota(cx.now)
+    pub(crate) fn must_block_publish(
+        &mut self,
+        publish: &Publish<'_>,
+        properties: Properties<'_>,
+        cx: &mut StepContext<'_, '_>,
+    ) -> bool {
+        self.must_block_content(cx)
+            || self.is_over_quota(cx.now) && self.quota_holds(publish, properties, cx)
     }
 
     /// Whether even the rest of a message has to wait. A quota lets it finish, because partial
@@ -232,7 +239,7 @@ impl Endpoint {
         if let Some(reason) = self.flow.alarm.clone() {
             self.flow.blocked = true;
             self.report_blocked(&reason);
-        } else if self.is_over_quota(cx.now) {
+        } else if !cx.is_stale() {
             self.wait_for_quota(cx.now);
         }
         if cx.is_stale() {

@@ -7,6 +7,7 @@ use warren_cluster_core::broken;
 use warren_cluster_core::ids::ShardId;
 use warren_protocol::{FieldValue, Properties, Table};
 
+use super::accounting::Fate;
 use super::{Producer, Publish, routing};
 use crate::definitions::HOLDING_QUEUE;
 use crate::dispatch::dead_letters;
@@ -142,8 +143,7 @@ impl Producer {
         endpoint: &mut Endpoint,
         cx: &mut StepContext<'_, '_>,
     ) {
-        self.count_publish(parts.exchange, parts.body, found.len());
-        endpoint.charge_publish(parts, found.len(), cx.now);
+        self.account(parts, Fate::Queues(found), endpoint, cx);
         if let Some(to) = found.first() {
             endpoint.flow.last_queue = to.queue;
         }
@@ -173,7 +173,7 @@ impl Producer {
         endpoint.put_routing(routing);
     }
 
-    /// The slow path: for several queues, tracing, moves, or queues that can refuse or delay a
+    /// The slow path: for several queues, moves, or queues that can refuse or delay a
     /// message.
     #[inline(never)]
     pub(super) fn enqueue_slow_path(
@@ -196,9 +196,6 @@ impl Producer {
         }
         let topology = cx.env.topology;
         let vhost = topology.vhost(endpoint.vhost_name());
-        if vhost.is_some_and(|vhost| vhost.is_traced()) {
-            endpoint.trace_publish(self.channel, parts, found, cx);
-        }
         if found.len() > LOOKED_UP_CHUNKS_MAX * endpoint.options.broadcast_chunk_queues
             && vhost.is_some_and(|vhost| !vhost.may_slow_or_hold())
         {

@@ -5,6 +5,7 @@
 //!
 //! Invariant: the body is copied only into its batches, unless it enters a history ([`histories`]).
 
+pub(crate) mod accounting;
 pub(crate) mod confirms;
 mod enqueue;
 mod expiration;
@@ -18,9 +19,11 @@ mod validate;
 use bytes::BytesMut;
 use warren_protocol::Properties;
 
+use self::accounting::Fate;
 use super::Endpoint;
 use super::context::StepContext;
 use super::counters::ChannelCounters;
+use super::flow::quotas::Stores;
 use super::remote_lookup::RemoteLookups;
 use crate::dispatch::reply_address::{self, ADDRESS_PREFIX, ReplyAddress};
 use crate::dispatch::work::{DirectReply, Item};
@@ -38,6 +41,7 @@ pub(crate) struct Publish<'a> {
     pub(crate) unreachable: bool,
     /// The metadata of a protocol other than AMQP 0-9-1 ([`MessageParts::native`]).
     pub(crate) native: &'a [u8],
+    pub(crate) stores: Stores,
 }
 
 impl<'a> Publish<'a> {
@@ -132,14 +136,15 @@ impl Producer {
             return Err(error);
         }
         if routing.found().0.is_empty() {
-            if vhost.is_traced() {
-                let parts = publish.parts(properties.as_bytes(), body);
-                endpoint.trace_publish(self.channel, &parts, &[], cx);
-            }
             // A refused message is not reported as unroutable, because its queue may exist.
             routed.is_returned = publish.mandatory && !routed.is_refused;
-            self.count_unroutable(publish, body, routed.is_returned, endpoint);
-            endpoint.charge_publish(&publish.parts(properties.as_bytes(), body), 0, cx.now);
+            let parts = publish.parts(properties.as_bytes(), body);
+            self.account(
+                &parts,
+                Fate::unroutable(publish, routed.is_returned),
+                endpoint,
+                cx,
+            );
         } else {
             routed.is_returned = publish.mandatory && routing.is_history_only();
             let rewritten = routing.stored_properties(properties);
@@ -192,13 +197,17 @@ impl Producer {
         endpoint: &mut Endpoint,
         cx: &mut StepContext<'_, '_>,
     ) -> bool {
-        endpoint.charge_publish(&publish.parts(properties.as_bytes(), body), 0, cx.now);
+        let parts = publish.parts(properties.as_bytes(), body);
         let Some(address) = endpoint.reply_consumer(publish.routing_key, cx) else {
-            self.count_unroutable(publish, body, publish.mandatory, endpoint);
+            self.account(
+                &parts,
+                Fate::unroutable(publish, publish.mandatory),
+                endpoint,
+                cx,
+            );
             return publish.mandatory;
         };
-        self.count_publish(publish.exchange, body, 1);
-        let parts = publish.parts(properties.as_bytes(), body);
+        self.account(&parts, Fate::Reply, endpoint, cx);
         let mut message = BytesMut::with_capacity(parts.encoded_len());
         parts.encode(&mut message);
         let message = message.freeze();

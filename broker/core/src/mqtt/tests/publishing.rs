@@ -105,7 +105,7 @@ fn topic_alias_stands_for_its_latest_topic() {
 }
 
 #[test]
-fn alarm_pauses_a_publisher_and_its_keep_alive() {
+fn alarm_pauses_a_publisher_and_answers_its_pings() {
     for size in [1, 300_000] {
         let (mut rig, payload) = (Rig::new(), "x".repeat(size));
         let client = rig.subscriber(
@@ -124,13 +124,36 @@ fn alarm_pauses_a_publisher_and_its_keep_alive() {
         {
             rig.world.bytes(client, piece);
         }
-        rig.world.wait_ms(5_000);
-        rig.expect(client, &[]);
+        for _ in 0..5 {
+            rig.world.wait_ms(1_000);
+            rig.world.bytes(client, &Packet::PingReq.to_vec(V5));
+        }
+        let mut received = rig.received(client);
+        assert!(received.iter().all(|it| it == "PINGRESP"));
         rig.world.event(client, Event::Blocked(None));
-        assert!(rig.received(client) == ["PUBACK #1".to_owned(), format!("t={payload}")]);
+        received.extend(rig.received(client));
+        let (pongs, others): (Vec<_>, Vec<_>) =
+            received.into_iter().partition(|it| it == "PINGRESP");
+        assert!(others == ["PUBACK #1".to_owned(), format!("t={payload}")]);
+        assert_eq!(pongs.len(), 5);
         let session = rig.world.typed::<crate::mqtt::MqttSession>(client);
         assert_eq!(session.client.buffered.content_bytes, 0);
     }
+}
+
+#[test]
+fn silent_publisher_is_disconnected_although_it_is_blocked() {
+    let mut rig = Rig::new();
+    let client = rig.connect(Connect {
+        keep_alive: 1,
+        ..clean(V5, "c")
+    });
+    rig.world
+        .event(client, Event::Blocked(Some("low on memory".into())));
+    rig.world
+        .bytes(client, &Packet::Publish(message("t", "x", 1)).to_vec(V5));
+    (0..8).for_each(|_| rig.world.wait_ms(250));
+    rig.expect(client, &["DISCONNECT 0x8d", "closed"]);
 }
 
 #[test]

@@ -262,6 +262,7 @@ fn abandoning_a_shard_refuses_all_requests_and_cancels_all_consumers() {
     client.send(Seq(2), Input::Settle(settle(1, 1, Verdict::Ack)));
     let session = HOLDER.session;
     let get = Input::Get {
+        ignores_throttle: false,
         queue: QUEUE,
         holder: Holder { session, number: 9 },
         auto_ack: true,

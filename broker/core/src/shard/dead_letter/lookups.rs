@@ -2,7 +2,8 @@
 //!
 //! The declare of such a queue is answered before other nodes know the queue. Before a dead letter
 //! counts as unroutable, the leader therefore fetches that node's local definitions. The source
-//! queue's other dead letters wait meanwhile, which keeps their order.
+//! queue's other dead letters wait meanwhile, which keeps their order. They wait in the same way
+//! if their vhost has no space for their copies.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +30,8 @@ pub(super) struct Lookups {
 struct Lookup {
     /// The batch number of the lookup in flight, or `None` after a failure.
     batch: Option<u32>,
-    node: NodeId,
+    /// It is `None` if the queue waits for space instead.
+    node: Option<NodeId>,
     below: u64,
     urgency: Urgency,
 }
@@ -59,9 +61,9 @@ impl Forwarding {
         let Some((&queue, lookup)) = pending.find(|(_, it)| it.batch == Some(batch)) else {
             return;
         };
-        if succeeded {
+        if succeeded && let Some(node) = lookup.node {
             let finished = self.lookups.finished.entry(queue).or_default();
-            finished.insert(lookup.node, lookup.below);
+            finished.insert(node, lookup.below);
             self.resume(queue);
         } else {
             lookup.batch = None;
@@ -99,17 +101,52 @@ impl Forwarding {
         source: &mut Source<'_>,
         context: &mut Context<'_, Effect>,
     ) {
+        let batch = source.batch_numbers.issue();
+        if self.suspend((queue, message), Some((node, batch)), source) {
+            let from = source.shard;
+            context.effects.push(Effect::CatchUp { from, node, batch });
+        }
+    }
+
+    pub(super) fn await_space(
+        &mut self,
+        message: (QueueId, MessageId),
+        source: &Source<'_>,
+        now: Instant,
+    ) {
+        if self.suspend(message, None, source) {
+            let again = now.plus_millis(AGAIN_MILLIS);
+            self.lookups.retry_at.get_or_insert(again);
+        }
+    }
+
+    /// Returns whether the queue was waiting for space.
+    pub(super) fn end_wait_for_space(&mut self, queue: QueueId) -> bool {
+        let lookup = self.lookups.pending.get(&queue);
+        let waits = lookup.is_some_and(|it| it.node.is_none());
+        if waits {
+            self.resume(queue);
+        }
+        waits
+    }
+
+    /// Stops routing the queue's messages. Returns false if this one is no longer being routed.
+    fn suspend(
+        &mut self,
+        (queue, message): (QueueId, MessageId),
+        query: Option<(NodeId, u32)>,
+        source: &Source<'_>,
+    ) -> bool {
         if self.position(queue, message).is_none() {
-            return;
+            return false;
         }
         self.cancel_routing(|of| of == queue);
         let Some(slot) = source.slots.get(queue).filter(|it| it.queue.has_unrouted()) else {
-            return;
+            return false;
         };
-        let batch = source.batch_numbers.issue();
-        let from = source.shard;
+        let (node, batch) = query.unzip();
         let lookup = Lookup {
-            batch: Some(batch),
+            batch,
             node,
             below: slot.queue.next,
             urgency: Urgency::of(&slot.queue),
@@ -117,6 +154,6 @@ impl Forwarding {
         self.lookups.pending.insert(queue, lookup);
         let active = [Urgency::Leaving, Urgency::Passing, Urgency::Dead];
         self.unrouted.reclassify(queue, &active, Urgency::Suspended);
-        context.effects.push(Effect::CatchUp { from, node, batch });
+        true
     }
 }

@@ -193,6 +193,7 @@ impl Forwarding {
             return;
         }
         self.is_due = true;
+        self.end_wait_for_space(queue);
         let of_store = self.stores.take(queue).into_iter().map(|id| (id, id));
         for run in self.take_waiting(queue).into_iter().chain(of_store) {
             self.note_dead(Urgency::Leaving, queue, run);
@@ -205,7 +206,7 @@ impl Forwarding {
     pub(super) fn purge(&mut self, queue: QueueId, is_disk_full: bool) {
         self.is_due = true;
         let mut runs = self.take_waiting(queue);
-        if is_disk_full {
+        if self.end_wait_for_space(queue) || is_disk_full {
             for urgency in [Urgency::Dead, Urgency::Passing] {
                 runs.extend(
                     self.unrouted
@@ -349,6 +350,12 @@ impl Forwarding {
             } if self.position(queue, message).is_some() => {
                 self.paused_until = Some(now.plus_millis(millis));
                 self.cancel_routing(|_| true);
+            }
+            Input::AwaitSpace {
+                queue, ref route, ..
+            } if self.deleting.contains(&queue) => self.handle(route, source, context),
+            Input::AwaitSpace { queue, message, .. } => {
+                self.await_space((queue, message), source, now);
             }
             Input::LookUp {
                 queue,

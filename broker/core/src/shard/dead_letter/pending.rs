@@ -18,7 +18,7 @@ pub(in crate::shard) enum Urgency {
     /// The queue is internal, and forwards delayed, held or deduplicated messages.
     Passing,
     Dead,
-    /// The queue waits for the local definitions of another node, and is skipped.
+    /// The queue waits for the local definitions of another node or for space, and is skipped.
     Suspended,
 }
 

@@ -10,6 +10,7 @@ use warren_protocol::{Table, Value, amqp10};
 use crate::definitions::DelayedRetry;
 use crate::shard::input::Annotate;
 use crate::shard::queue::Queue;
+use crate::shard::timers::deadlines::earlier;
 
 use super::checked_out::State;
 use super::{Delivery, Limits};
@@ -88,9 +89,11 @@ impl Delivery {
         self.extras.awaiting_retry.get(id)
     }
 
-    /// The end of the earliest retry delay.
-    pub(crate) fn next_retry(&self) -> Option<Instant> {
-        self.extras.awaiting_retry.first()
+    /// When the queue needs to be served again, such as at the end of the earliest retry delay.
+    #[inline]
+    pub(crate) fn take_next_retry(&mut self) -> Option<Instant> {
+        let extras = self.extras.allocated_mut()?;
+        earlier(extras.awaiting_retry.first(), extras.serve_at.take())
     }
 
     /// Makes messages ready whose retry delay has ended, within the step's budget.

@@ -172,6 +172,14 @@ impl Delivery {
         if self.has_postponed && !self.closing {
             let (excess, has_more) = self.excess_after_postponed(queue, limits, budget);
             for id in excess {
+                let id = self.head_of_largest_group().unwrap_or(id);
+                if !queue
+                    .messages
+                    .get(id)
+                    .is_some_and(|it| self.is_ready(id, it, queue))
+                {
+                    continue;
+                }
                 self.evict(queue, (id, id), Some(DeathReason::MaxLength), serve, bodies);
             }
             return has_more;
@@ -182,7 +190,8 @@ impl Delivery {
             }
             *budget -= 1;
             // As in RabbitMQ, this drops the next message to be delivered, whatever its priority.
-            let head = self.head(queue).map(|head| head.id);
+            let head = self.head_of_largest_group();
+            let head = head.or_else(|| self.head(queue).map(|head| head.id));
             let aside = self.first_set_aside();
             let aside = aside.filter(|id| head.is_none_or(|head| *id < head));
             let head = aside.inspect(|id| self.end_retry_delay(*id)).or(head);
@@ -299,7 +308,10 @@ impl Delivery {
                         self.extras.skipped.insert(id);
                     }
                 }
-                (false, true) => drop(self.checked_out.remove(id)),
+                (false, true) => {
+                    self.checked_out.remove(id);
+                    self.extras.forget(id);
+                }
                 (false, false) => {}
             }
         }

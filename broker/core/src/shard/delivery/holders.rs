@@ -41,6 +41,8 @@ pub(crate) struct Consumer {
     /// was larger than the remaining window.
     window_bytes: i64,
     in_ring: bool,
+    /// The consumer gets no further message until it has none.
+    is_isolated: bool,
     /// The consumer is parked in the shard's backlog, and gets no messages.
     parked: Option<Parked>,
     /// Whether the backlog has a turn for the consumer, for each kind of [`Traffic`].
@@ -132,7 +134,7 @@ impl Consumer {
 
     fn has_credit(&self, held: u32) -> bool {
         let covered = self.auto_ack || self.prefetch == 0 || held < self.prefetch;
-        covered && self.window_messages > 0 && self.window_bytes > 0
+        covered && !self.is_isolated && self.window_messages > 0 && self.window_bytes > 0
     }
 
     fn credit(&self, held: u32) -> Option<Credit> {
@@ -321,6 +323,7 @@ impl Holders {
             window_messages: attach.window.messages,
             window_bytes: i64::try_from(attach.window.bytes).unwrap_or(i64::MAX),
             in_ring: false,
+            is_isolated: false,
             parked: None,
             arrival,
             has_turn: [false; 2],
@@ -475,6 +478,9 @@ impl Holders {
             return;
         };
         state.held -= count;
+        if let Some(consumer) = &mut state.consumer {
+            consumer.is_isolated &= state.held > 0;
+        }
         self.join_ring(slot);
     }
 
@@ -555,6 +561,25 @@ impl Holders {
             self.state(*it)
                 .is_some_and(|it| !others.contains(&it.holder))
         })
+    }
+
+    /// The first consumer with credit that has no unacknowledged message.
+    pub(super) fn first_without_messages(&self) -> Option<u32> {
+        let mut slots = self.rotation.iter().map(|it| it.1);
+        slots.find(|it| self.state(*it).is_some_and(|it| it.held == 0))
+    }
+
+    /// Gives the consumer no further message until it has settled its only one.
+    pub(super) fn isolate(&mut self, slot: u32) {
+        if let Some(state) = self.state_mut(slot).filter(|it| it.held > 0)
+            && let Some(consumer) = &mut state.consumer
+        {
+            consumer.is_isolated = true;
+            if std::mem::take(&mut consumer.in_ring) {
+                let priority = consumer.priority;
+                self.rotation.remove(priority, slot);
+            }
+        }
     }
 
     pub(super) fn is_in_ring(&self, slot: u32) -> bool {

@@ -70,6 +70,14 @@ impl Limits {
         })
     }
 
+    /// The limits without one part in `parts`.
+    pub(crate) fn without_part(self, parts: u64) -> Self {
+        Self {
+            messages: self.messages.map(|it| it - it / parts),
+            bytes: self.bytes.map(|it| it - it / parts),
+        }
+    }
+
     pub(super) fn raised_by(self, length: Length) -> Self {
         Self {
             messages: self.messages.map(|it| it.saturating_add(length.messages)),
@@ -104,8 +112,8 @@ impl Delivery {
         (messages, len): (u64, usize),
     ) -> (Length, u64) {
         let mut length = self.length(queue, limits);
-        if self.has_ordered_groups() {
-            // A consumer cannot use its credit for the messages of a blocked group.
+        if self.has_ordered_groups() || queue.is_throttled() {
+            // A consumer cannot use its credit for a blocked group, or before the queue's rate.
             return (length, 0);
         }
         let ready = self.ready(queue);

@@ -38,6 +38,7 @@ mod settling;
 mod single_active_consumer;
 #[cfg(test)]
 mod tests;
+mod throttle;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -64,6 +65,7 @@ use checked_out::{CheckedOut, State};
 use extras::{Extras, LimitState};
 use holders::Holders;
 use settling::Runs;
+use throttle::GetTurn;
 
 /// The initial number of messages by which a reservation is ahead of deliveries.
 pub(crate) const RESERVE_AHEAD: u64 = 4096;
@@ -134,6 +136,7 @@ const _: () = assert!(size_of::<Delivery>() <= 248);
 struct Get {
     slot: u32,
     auto_ack: bool,
+    ignores_throttle: bool,
     token: Token,
 }
 
@@ -214,6 +217,9 @@ impl Delivery {
         if let Some(limits) = self.limits.allocated_mut() {
             limits.rounds.stop();
         }
+        if let Some(extras) = self.extras.allocated_mut() {
+            extras.last_slot.take_if(|_| !queue.is_throttled());
+        }
         self.configure_groups(queue)
     }
 
@@ -269,6 +275,7 @@ impl Delivery {
             && self.extras.annotating == 0
             && self.limits.exempt_from.is_none()
             && self.extras.due.is_none()
+            && self.extras.last_slot.is_none()
             && self.settles.is_empty()
             && self.extras.returns.is_empty()
             && self.extras.deaths.is_empty()
@@ -343,7 +350,7 @@ impl Delivery {
     pub(crate) fn get(
         &mut self,
         holder: Holder,
-        auto_ack: bool,
+        (auto_ack, ignores_throttle): (bool, bool),
         token: Token,
         queue: QueueId,
         sessions: &mut Sessions,
@@ -355,6 +362,7 @@ impl Delivery {
         self.extras.gets.push_back(Get {
             slot,
             auto_ack,
+            ignores_throttle,
             token,
         });
     }
@@ -384,8 +392,8 @@ impl Delivery {
             self.extras.due = Some(serve.now.wall);
             return;
         }
-        if self.can_index_groups() {
-            self.index_groups(queue, serve.now.wall, context.bodies);
+        if self.has_groups() {
+            self.prepare_groups(queue, serve, context.bodies);
         }
         self.budget = EXPIRED_PER_STEP;
         let first_effect = context.effects.len();
@@ -398,6 +406,9 @@ impl Delivery {
         // A pause also covers the read of the next body, or a group on disk would never deliver.
         if self.has_groups() && (!self.suspended || context.effects.len() > first_effect) {
             self.resume_expiry(queue);
+        }
+        if queue.is_throttled() {
+            self.schedule_throttled(queue, serve.now);
         }
         if !self.holders.extras.drains.is_empty() {
             let waits = waits || self.awaits_group_release(queue);
@@ -415,10 +426,18 @@ impl Delivery {
     ) -> bool {
         while let Some(get) = self.extras.gets.front() {
             let (slot, auto_ack, token) = (get.slot, get.auto_ack, get.token);
-            let message = match self.next(queue, serve, context) {
+            let is_throttled = queue.is_throttled() && !get.ignores_throttle;
+            let turn = is_throttled.then(|| self.throttle_get(queue, serve.now));
+            let next = match turn {
+                Some(GetTurn::Soon) => Next::Later,
+                Some(GetTurn::Refused) => Next::Nothing,
+                Some(GetTurn::Now) | None => self.next(queue, serve, context),
+            };
+            let may_deliver = turn != Some(GetTurn::Refused);
+            let message = match next {
                 Next::Again => continue,
                 Next::Later => return true,
-                Next::Nothing if self.awaits_group_release(queue) => return true,
+                Next::Nothing if may_deliver && self.awaits_group_release(queue) => return true,
                 Next::Nothing => None,
                 Next::Message {
                     delivered,
@@ -433,6 +452,9 @@ impl Delivery {
                         requeued,
                         holder,
                     );
+                    if is_throttled {
+                        self.use_slots(queue, 1, serve.now);
+                    }
                     Some(delivered)
                 }
             };
@@ -468,7 +490,9 @@ impl Delivery {
         let first_effect = context.effects.len();
         let mut waits = false;
         let has_set_aside = self.extras.aside.is_some();
-        loop {
+        let allowed = self.allowed_deliveries(queue, serve.now);
+        let mut left = allowed;
+        while left > 0 {
             if has_set_aside {
                 self.offer_declined();
             }
@@ -496,9 +520,13 @@ impl Delivery {
             let id = delivered.id.0;
             self.holders
                 .give(slot, (queue.id, delivered), context.effects, first_effect);
-            if self.has_groups() {
+            left -= 1;
+            if self.has_groups() && !self.isolate_suspect(slot, id, serve.now.mono) {
                 self.extend_batch(slot, id);
             }
+        }
+        if allowed != u64::MAX {
+            self.use_slots(queue, allowed - left, serve.now);
         }
         if self.has_groups() {
             self.end_batch();
@@ -518,7 +546,11 @@ impl Delivery {
         loop {
             let has_groups = self.has_groups();
             let head = match has_groups {
+                true if self.offer_suspect() => return Next::Again,
                 true => match self.head_by_group(queue) {
+                    Some(head) if self.skips_suspect(head.id, serve.now.mono) => {
+                        return Next::Again;
+                    }
                     Some(_) if self.redirect_to_owner() => return Next::Again,
                     head => head,
                 },
@@ -561,23 +593,31 @@ impl Delivery {
                 self.suspended = true;
                 return Next::Later;
             };
-            let mut count = u32::from(message.delivery_count);
-            if requeued && let Some(entry) = self.checked_out.get(id) {
-                count = u32::from(self.extras.requeued.acquired(id)) << 16
-                    | u32::from(entry.delivery_count);
-            }
             return Next::Message {
                 delivered: Delivered {
                     id: MessageId(id),
-                    redelivered: requeued
+                    redelivered: requeued && !self.extras.unseen.contains(id)
                         || id < serve.suspect
+                        || message.was_delivered()
                         || queue.was_delivered(id, message.band),
-                    delivery_count: count,
+                    delivery_count: self.delivery_count(&head),
                     message: queue.annotated(id, bytes),
                 },
                 requeued,
             };
         }
+    }
+
+    /// The failed deliveries of a message, and in the upper half all its deliveries.
+    #[inline(always)]
+    fn delivery_count(&self, head: &eviction::Head<'_>) -> u32 {
+        if head.requeued
+            && let Some(entry) = self.checked_out.get(head.id)
+        {
+            return u32::from(self.extras.requeued.acquired(head.id)) << 16
+                | u32::from(entry.delivery_count);
+        }
+        head.message.delivery_count.into()
     }
 
     /// Requests the bodies that will be delivered after message `id`.
@@ -637,11 +677,14 @@ impl Delivery {
         if holder.is_none() && !serve.logged {
             if requeued {
                 self.checked_out.remove(id);
+                self.extras.forget(id);
             }
             queue.remove(id..=id, bodies, |_| {});
             return;
         }
         if requeued {
+            // Only the session can say again that its client has not seen the message.
+            self.extras.unseen.remove(id);
             if let Some(entry) = self.checked_out.get_mut(id) {
                 entry.state = state;
                 entry.set_round(round);

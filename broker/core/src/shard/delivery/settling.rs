@@ -181,6 +181,9 @@ impl Delivery {
 
     /// Marks the holder's messages in `ids` for dead-lettering. Returns their number.
     fn mark_dead(&mut self, slot: u32, ids: std::ops::RangeInclusive<u64>) -> u32 {
+        if self.has_fair_groups() && !self.has_ordered_groups() {
+            self.acknowledge_in_groups(slot, ids.clone());
+        }
         let mut count = 0;
         let deaths = &mut self.extras.deaths;
         self.checked_out.for_range(ids, |id, entry| {
@@ -242,6 +245,7 @@ impl Delivery {
         let retry = options.and_then(|it| it.delayed_retry).filter(|_| was_sent);
         let counted_from = queue.counted_from();
         let mut over_limit = Runs::default();
+        let is_judged_later = failed && limit.is_some() && self.has_groups();
         let is_quorum = queue.is_quorum();
         let extras = &mut *self.extras;
         let limits = self.limits.allocated_mut();
@@ -254,7 +258,11 @@ impl Delivery {
             span = (span.0.min(id), id);
             let failures = entry.delivery_count.saturating_add(u16::from(failed));
             let exceeds_limit = limit.is_some_and(|limit| u32::from(failures) > limit);
-            let is_over_limit = failed && exceeds_limit && id >= counted_from;
+            let is_over_limit = failed && exceeds_limit && id >= counted_from && !is_judged_later;
+            if is_judged_later && let Some(groups) = &mut extras.groups {
+                groups.suspects.note_failure(slot, id);
+            }
+            extras.note_returned(id, was_sent);
             if is_quorum && was_sent {
                 extras.requeued.count(id, entry.delivery_count);
             }

@@ -189,6 +189,7 @@ fn input(words: &Words<'_>, requester: SessionId, token: Token) -> Input {
             holder: words.holder(1),
             auto_ack: words.has("auto-ack"),
             token,
+            ignores_throttle: false,
         },
         "purge" => Input::Purge {
             queue: words.queue(1),

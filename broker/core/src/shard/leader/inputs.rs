@@ -42,6 +42,7 @@ impl Shard {
                     input,
                     Input::Route { .. }
                         | Input::PostponeRouting { .. }
+                        | Input::AwaitSpace { .. }
                         | Input::LookUp { .. }
                         | Input::ReadHeads(_)
                         | Input::Copying { .. }
@@ -93,7 +94,8 @@ impl Shard {
                 holder,
                 auto_ack,
                 token,
-            } => self.get(queue, holder, auto_ack, token, context),
+                ignores_throttle,
+            } => self.get(queue, holder, (auto_ack, ignores_throttle), token, context),
             Input::Purge {
                 queue,
                 requester,
@@ -117,6 +119,7 @@ impl Shard {
             }
             Input::Route { .. }
             | Input::PostponeRouting { .. }
+            | Input::AwaitSpace { .. }
             | Input::LookUp { .. }
             | Input::Copying { .. }
             | Input::Forwarded { .. } => {
@@ -484,7 +487,7 @@ impl Shard {
         &mut self,
         queue: QueueId,
         holder: Holder,
-        auto_ack: bool,
+        flags: (bool, bool),
         token: Token,
         context: &mut Context<'_, Effect>,
     ) {
@@ -505,7 +508,7 @@ impl Shard {
         } else {
             self.leader.round_trips.add(holder.session.node());
         }
-        delivery.get(holder, auto_ack, token, queue, &mut self.leader.sessions);
+        delivery.get(holder, flags, token, queue, &mut self.leader.sessions);
         self.leader.activate(at, delivery);
         self.leader.timers.renew_expiry(slot, context.now);
     }

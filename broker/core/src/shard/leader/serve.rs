@@ -136,7 +136,7 @@ impl Shard {
         let Some(delivery) = &mut slot.delivery else {
             return;
         };
-        if !self.leader.resigned {
+        if !self.leader.resigned && !self.leader.reconfiguring.is_pausing(slot.queue.id) {
             let parking = Parking {
                 backlog: &mut self.leader.backlog,
                 queue: (at, traffic),
@@ -154,7 +154,7 @@ impl Shard {
         self.leader
             .timers
             .begin_rounds(&slot.queue, delivery, context.now);
-        if let Some(until) = delivery.next_retry() {
+        if let Some(until) = delivery.take_next_retry() {
             self.leader.timers.retry_by(slot.queue.id, until);
         }
         if delivery.is_closing() && slot.queue.has_unrouted() {

@@ -117,6 +117,8 @@ impl DeadMessages {
 }
 
 const REASON: u8 = 0b11;
+/// Only a live message has this flag, so it can use a bit of [`REASON`].
+const WAS_DELIVERED: u8 = 0b1;
 const ROUTED: u8 = 0b100;
 /// The flag of a message that came into its queue as a dead letter. Live messages can have it too.
 const WAS_DEAD_LETTER: u8 = 0b1000;
@@ -124,7 +126,7 @@ const WAS_DEAD_LETTER: u8 = 0b1000;
 impl MessageRef {
     /// Marks the message as dead. From then on, its expiry field holds the time of dead-lettering.
     pub(super) fn mark_dead(&mut self, reason: DeathReason, now: Time) {
-        self.flags |= reason.code();
+        self.flags = self.flags & !REASON | reason.code();
         self.set_expiry(Some(now));
     }
 
@@ -132,6 +134,16 @@ impl MessageRef {
     pub(crate) fn death(&self) -> (DeathReason, Time) {
         let reason = DeathReason::ALL[usize::from(self.flags & REASON)];
         (reason, self.expiry().unwrap_or_default())
+    }
+
+    /// Whether an earlier leader has logged a delivery of this live message.
+    #[inline]
+    pub(crate) fn was_delivered(&self) -> bool {
+        self.flags & WAS_DELIVERED != 0
+    }
+
+    pub(crate) fn set_was_delivered(&mut self) {
+        self.flags |= WAS_DELIVERED;
     }
 
     pub(crate) fn is_routed(&self) -> bool {

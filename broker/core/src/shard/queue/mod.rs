@@ -328,6 +328,13 @@ impl Queue {
         result
     }
 
+    /// Whether the queue has a delivery rate or a pause, which may have ended.
+    #[inline]
+    pub(crate) fn is_throttled(&self) -> bool {
+        let options = self.options.as_ref();
+        options.is_some_and(|it| it.delivery_interval.is_some() || it.paused_until.is_some())
+    }
+
     /// The single active consumer.
     pub(crate) fn active(&self) -> Option<Holder> {
         self.extras.as_ref()?.active

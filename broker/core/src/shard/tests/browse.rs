@@ -40,6 +40,7 @@ fn get(rig: &mut Rig) {
         holder: HOLDER,
         auto_ack: false,
         token: Token(3),
+        ignores_throttle: false,
     });
     rig.commit();
 }

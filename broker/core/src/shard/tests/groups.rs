@@ -3,6 +3,9 @@
 mod batches;
 mod model;
 mod removals;
+mod shares;
+mod suspects;
+mod throttle;
 mod unsent;
 
 use bytes::Bytes;
@@ -275,6 +278,7 @@ fn get_skips_a_held_group_and_waits_for_an_acknowledged_one() {
             holder: holder(1),
             auto_ack: false,
             token: Token(0),
+            ignores_throttle: false,
         });
         rig.commit();
         match rig.effects.pop() {

@@ -84,6 +84,7 @@ fn get_counts_unless_the_queue_is_empty() {
             holder: holder(),
             auto_ack: true,
             token: Token(token),
+            ignores_throttle: false,
         });
         rig.commit();
     }

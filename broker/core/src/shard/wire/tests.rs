@@ -136,6 +136,7 @@ fn more_inputs() -> Vec<Input> {
             holder,
             auto_ack: true,
             token,
+            ignores_throttle: false,
         },
         Input::Purge {
             queue,

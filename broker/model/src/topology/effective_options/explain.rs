@@ -10,7 +10,7 @@ use warren_protocol::FieldValue;
 use super::Sources;
 use crate::definitions::arguments::lenient_integer;
 use crate::definitions::policy_settings::{COUNTS_NACK, HOLD_UNTIL, SLOW_PUBLISH};
-use crate::definitions::{Overflow, QueueOptions};
+use crate::definitions::{Overflow, QueueOptions, delivery_rate};
 use crate::topology::{Queue, Topology, Vhost};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -40,6 +40,10 @@ impl Topology {
         values.extend([
             ("queue-type", Some(queue.row.kind.name().into())),
             (HOLD_UNTIL, sources.hold_until().map(text)),
+            (
+                delivery_rate::KEY,
+                sources.delivery_rate().map(|it| it.1.clone()),
+            ),
             (COUNTS_NACK, sources.counts_nack().map(Into::into)),
         ]);
         if let Some(retention) = self.options(queue).stream {

@@ -138,6 +138,7 @@ pub(super) fn assess(facts: Facts<'_>, before: &Memory) -> (Health, Memory) {
     limits::assess(&mut assessor, &mutes);
     refusals::assess(&mut assessor);
     imports::assess(&mut assessor);
+    super::pauses::assess(&mut assessor);
     suspensions::assess(&mut assessor);
     workload::assess(&mut assessor, &cluster, &mutes);
     let (mut health, mut memory) = (assessor.health, assessor.memory);

@@ -221,6 +221,14 @@ kinds! {
     ConsumerStuck "consumer-stuck" Messaging Attention Queue "Consumer is stuck"
         "Check the application, or the destination if the consumer is a shovel or a federation \
          link. Closing its connection requeues the messages.";
+    GroupBlocked "group-blocked" Messaging Attention Queue "An ordered group stays blocked"
+        "Find the blocking message and its consumer with `warren queue groups`. Closing that \
+         connection passes the group to another worker.";
+    OrderNotKept "order-not-kept" Messaging Attention Queue "Groups are not kept in order"
+        "Put `group-by` into the policy that applies to the queue, and remove the keys that its \
+         type does not support. Do not federate an ordered queue.";
+    PauseForgotten "pause-forgotten" Messaging Attention Queue "Queue is still paused"
+        "Run `warren queue resume`, or pause the queue again with `--for`.";
     RequeueLoop "requeue-loop" Messaging Attention Queue "A message is requeued again and again"
         "Reject the message without requeue, or use a quorum queue with the policy key \
          `delivery-limit-counts-nack` and a dead letter exchange.";
@@ -239,6 +247,10 @@ kinds! {
         "Run `warren node resume` when the maintenance is over.";
     ReplicasMoving "replicas-moving" Replication Planned Cluster "Replicas are moving" WAIT;
     LeaderElection "leader-election" Replication Planned Cluster "Leaders are changing" WAIT;
+    QueuePaused "queue-paused" Messaging Planned Queue "Queue is paused"
+        "Run `warren queue resume` to continue its deliveries.";
+    QueueLimited "queue-limited" Messaging Planned Queue "Deliveries are limited"
+        "Raise `max-delivery-rate` if the messages wait for too long.";
 }
 
 impl Kind {

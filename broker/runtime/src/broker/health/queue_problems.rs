@@ -11,6 +11,7 @@ use super::kinds::Kind;
 use super::mutes::Mutes;
 use super::symptoms::{backlog_kind, is_loss, is_user_queue};
 use super::workload::CAUSES_OF_GROWTH;
+use super::{groups, pauses};
 use crate::broker::statistics::View;
 use crate::broker::statistics::report::Queues;
 
@@ -51,7 +52,11 @@ impl QueueProblems {
         }
         let (id, is_watched) = (queue.id(), is_user_queue(queue));
         let backlog = levels.filter(|it| is_watched && it.ready + it.dead > 0);
-        let mut kinds = Vec::from_iter(backlog.and_then(|it| backlog_kind(topology, queue, &it)));
+        let mut kinds =
+            Vec::from_iter(backlog.and_then(|it| backlog_kind(topology, queue, &it, self.now_ms)));
+        let pause = topology.active_pause(id, self.now_ms);
+        kinds.extend(pause.map(|it| pauses::kind(it, self.now_ms)));
+        let mut stuck_after = 0;
         for report in reports {
             let discards = report.discards.as_ref().and_then(|it| it.get(id));
             let recent = discards.filter(|it| is_watched && it.is_losing(self.now_ms / 1000));
@@ -59,6 +64,7 @@ impl QueueProblems {
                 kinds.push(Kind::MessagesDiscarded);
             }
             let troubles = &report.troubles;
+            stuck_after = stuck_after.max(troubles.stuck_after_seconds);
             if troubles.stuck_queues.binary_search(&id.0).is_ok() {
                 kinds.push(Kind::ConsumerStuck);
             }
@@ -66,6 +72,10 @@ impl QueueProblems {
             if requeue_loop.is_ok() {
                 kinds.push(Kind::RequeueLoop);
             }
+        }
+        if let Some(levels) = levels.filter(|_| is_watched) {
+            let problem = groups::problem((topology, queue), &levels, stuck_after, self.now_ms);
+            kinds.extend(problem.map(|it| it.kind));
         }
         let trends = self.health.trends.range((id.0, Kind::ALL[0])..);
         kinds.extend(trends.take_while(|it| it.0 == id.0).map(|it| it.1));

@@ -83,7 +83,8 @@ fn add_used_numbers(assessor: &mut Assessor<'_>, id: NodeId, report: &NodeReport
     );
     if segments >= USED_NUMBERS_PERCENT {
         let cause = format!(
-            "The log has used {segments} % of its segment numbers. At 100 %, the disk counts as full."
+            "The log has used {segments} % of its segment numbers. At 100 %, the disk counts as \
+             full."
         );
         assessor.add_of_node(Kind::NumbersLow, id, cause);
     } else if versions >= USED_NUMBERS_PERCENT {

@@ -3,11 +3,12 @@
 //! Invariant: the more queues a node leads, the less often it looks at all of them. In between, it
 //! looks only at the queues that have changed or that it has listed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use warren_api::admin_v1::Link;
-use warren_broker_core::definitions::{Overflow, QueueKind, mqtt};
+use warren_broker_core::definitions::delivery_rate::THROTTLES_SINCE;
+use warren_broker_core::definitions::{Overflow, QueueKind, QueueOptions, mqtt};
 use warren_broker_core::discards::{Discard, Discards};
 use warren_broker_core::endpoint::counters::Count;
 use warren_broker_core::ids::QueueId;
@@ -15,6 +16,7 @@ use warren_broker_core::shard::stats::QueueLevels;
 use warren_broker_core::topology::{Queue, Topology};
 
 use super::dead_letters::PendingDeadLetters;
+use super::groups;
 use super::kinds::Kind;
 use super::limits::retained_stores;
 use super::memory_use::ShardMemory;
@@ -39,7 +41,9 @@ const DISK_STEP_MS: u64 = 60_000;
 pub(super) const DISK_SAMPLES: usize = 4;
 /// The name under which the APIs show the default exchange.
 pub(super) const DEFAULT_EXCHANGE: &[u8] = b"amq.default";
-/// The detail of a backlog against which more consumers do not help.
+/// The details of backlogs against which more consumers do not help.
+pub(super) const PAUSED: &str = "The queue is paused";
+pub(super) const LIMITED: &str = "Its deliveries are limited by `max-delivery-rate`";
 pub(super) const BLOCKED: &str = "All ready messages wait for earlier ones of their groups";
 const ERROR_BYTES_MAX: usize = 500;
 /// The discards that no setting or client has requested.
@@ -155,11 +159,17 @@ impl Watcher {
     fn check_backlogs(&mut self, sample: Sample<'_>, mutes: &Mutes) {
         let (topology, all) = (sample.topology, &sample.queues.levels);
         let (before, mut list) = (std::mem::take(&mut self.backlogs), Shortlist::new(mutes));
+        let has_ordering = topology
+            .vhosts()
+            .any(|it| it.policies().ordering().next().is_some());
         let (earlier, mut attended) = (&self.earlier.levels, Vec::new());
         let mut check = |id: QueueId, levels: QueueLevels| {
+            if has_ordering || levels.groups.count > 0 {
+                add_group_problem(sample, (id, &levels), &mut list);
+            }
             if levels.ready + levels.dead > 0
                 && let Some(queue) = user_queue(topology, id)
-                && let Some(kind) = backlog_kind(topology, queue, &levels)
+                && let Some(kind) = backlog_kind(topology, queue, &levels, sample.now_ms)
             {
                 if kind == Kind::NoConsumers
                     && attended.len() < ATTENDED_QUEUES_MAX
@@ -170,14 +180,10 @@ impl Watcher {
                     attended.push(id.0);
                     return;
                 }
-                let pending = if kind == Kind::QueueFull {
-                    levels.dead
-                } else {
-                    0
-                };
+                let pending = u64::from(kind == Kind::QueueFull) * levels.dead;
                 let object = (&queue.vhost, &*queue.name);
                 if let Some(symptom) = list.offer(kind, object, levels.ready + pending) {
-                    symptom.detail = backlog_detail(&levels);
+                    symptom.detail = backlog_detail(sample, queue, &levels);
                 }
             }
         };
@@ -203,21 +209,17 @@ impl Watcher {
             for id in before.attended.iter().map(|it| QueueId(*it)) {
                 check(id, all.get(id).unwrap_or_default());
             }
-            for symptom in &before.listed {
-                let vhost = topology.vhost(&symptom.vhost);
-                if let Some(queue) = vhost.and_then(|it| it.queue(&symptom.name)) {
-                    check(queue.id(), all.get(queue.id()).unwrap_or_default());
-                }
+            let listed = before.listed.iter();
+            let listed =
+                listed.filter_map(|it| Some(topology.vhost(&it.vhost)?.queue(&it.name)?.id()));
+            for id in BTreeSet::from_iter(listed) {
+                check(id, all.get(id).unwrap_or_default());
             }
         }
         self.backlogs = list.finish();
         self.backlogs.attended = attended;
         add_waiting(sample, (!scans).then_some(&before), &mut self.backlogs);
-        let key = |it: &Symptom| (it.kind, it.vhost.clone(), it.name.clone());
-        let onsets = BTreeMap::from_iter(before.listed.iter().map(|it| (key(it), it.since_ms)));
-        for symptom in &mut self.backlogs.listed {
-            symptom.since_ms = onsets.get(&key(symptom)).map_or(sample.now_ms, |it| *it);
-        }
+        keep_onsets(&before, &mut self.backlogs, sample.now_ms);
         if !scans {
             self.backlogs.omitted.extend(before.omitted);
         }
@@ -259,12 +261,13 @@ impl Watcher {
             let levels = sample.queues.levels.get(*id).unwrap_or_default();
             if levels.ready >= GROWING_BACKLOG_MIN
                 && let Some(queue) = user_queue(sample.topology, *id)
+                && sample.topology.active_pause(*id, sample.now_ms).is_none()
             {
                 ids.push(id.0);
                 let object = (&queue.vhost, &*queue.name);
                 if let Some(symptom) = list.offer(Kind::BacklogGrowing, object, growth.messages) {
                     symptom.since_ms = growth.since_ms;
-                    symptom.detail = backlog_detail(&levels);
+                    symptom.detail = backlog_detail(sample, queue, &levels);
                 }
             }
         }
@@ -402,6 +405,7 @@ pub(super) fn backlog_kind(
     topology: &Topology,
     queue: &Queue,
     levels: &QueueLevels,
+    now_ms: u64,
 ) -> Option<Kind> {
     let options = topology.options(queue);
     let slows_at = topology.vhost(&queue.vhost)?.intake(queue, None).slows_at;
@@ -419,14 +423,53 @@ pub(super) fn backlog_kind(
     if (is_at_limit && options.overflow != Overflow::DropHead) || reaches(levels.ready, slows_at) {
         return Some(Kind::QueueFull);
     }
+    if topology.active_pause(queue.id(), now_ms).is_some() {
+        return None;
+    }
+    if is_limited(&options, levels) && topology.cluster_version() >= THROTTLES_SINCE {
+        return Some(Kind::QueueLimited);
+    }
     // A retry queue has no consumers by design, because its messages expire into another queue.
     let is_retry_queue = options.message_ttl.is_some() && options.dead_letters.is_some();
     let needs_consumers = !is_retry_queue && !is_mqtt_session(queue);
     (levels.ready > 0 && levels.consumers == 0 && needs_consumers).then_some(Kind::NoConsumers)
 }
 
-fn backlog_detail(levels: &QueueLevels) -> String {
-    String::from(if levels.is_blocked() { BLOCKED } else { "" })
+/// Whether a consumer could take a message, and only the queue's delivery rate holds it back.
+fn is_limited(options: &QueueOptions, levels: &QueueLevels) -> bool {
+    options.delivery_interval.is_some()
+        && levels.has_capacity
+        && levels.awaits_consumer()
+        && levels.ready > levels.awaiting_retry
+}
+
+fn backlog_detail(sample: Sample<'_>, queue: &Queue, levels: &QueueLevels) -> String {
+    let topology = sample.topology;
+    String::from(
+        if topology.active_pause(queue.id(), sample.now_ms).is_some() {
+            PAUSED
+        } else if is_limited(&topology.options(queue), levels) {
+            LIMITED
+        } else if levels.is_blocked() {
+            BLOCKED
+        } else {
+            ""
+        },
+    )
+}
+
+fn add_group_problem(
+    sample: Sample<'_>,
+    (id, levels): (QueueId, &QueueLevels),
+    list: &mut Shortlist<'_>,
+) {
+    let (topology, seconds) = (sample.topology, sample.queues.troubles.stuck_after_seconds);
+    if let Some(queue) = user_queue(topology, id)
+        && let Some(problem) = groups::problem((topology, queue), levels, seconds, sample.now_ms)
+        && let Some(symptom) = list.offer(problem.kind, (&queue.vhost, &*queue.name), levels.ready)
+    {
+        (symptom.detail, symptom.since_ms) = (problem.detail, problem.since_ms.unwrap_or(0));
+    }
 }
 
 /// Whether the queue's consumer may be restarting, or a client polls it with `basic.get`.
@@ -513,6 +556,7 @@ fn add_waiting(sample: Sample<'_>, known: Option<&Symptoms>, found: &mut Symptom
     let mut check = |id: QueueId, levels: QueueLevels| {
         if levels.awaits_consumer()
             && levels.consumers > 0
+            && sample.topology.active_pause(id, sample.now_ms).is_none()
             && let Some(queue) = sample.topology.queue(id)
         {
             if queue.row.kind == QueueKind::Stream && found.stream_ends.len() < WAITING_QUEUES_MAX {
@@ -573,5 +617,14 @@ fn add_links(sample: Sample<'_>, list: &mut Shortlist<'_>) {
                 }
             };
         }
+    }
+}
+
+/// Gives each symptom without a start the time at which it was first listed.
+fn keep_onsets(before: &Symptoms, current: &mut Symptoms, now_ms: u64) {
+    let key = |it: &Symptom| (it.kind, it.vhost.clone(), it.name.clone());
+    let onsets = BTreeMap::from_iter(before.listed.iter().map(|it| (key(it), it.since_ms)));
+    for symptom in current.listed.iter_mut().filter(|it| it.since_ms == 0) {
+        symptom.since_ms = onsets.get(&key(symptom)).map_or(now_ms, |it| *it);
     }
 }

@@ -15,7 +15,7 @@ use super::mutes::Mutes;
 use super::report::{Omitted, Symptom, Symptoms};
 use super::shards::Cluster;
 use super::shortlist::Shortlist;
-use super::symptoms::{BLOCKED, DEFAULT_EXCHANGE};
+use super::symptoms::{BLOCKED, DEFAULT_EXCHANGE, LIMITED, PAUSED};
 
 /// The number of unavailable queues from which the listed ones are chosen. The rest are counted.
 const UNAVAILABLE_QUEUES_READ: usize = 10_000;
@@ -68,9 +68,11 @@ pub(super) fn assess(assessor: &mut Assessor<'_>, cluster: &Cluster<'_>, mutes: 
         {
             finding.remedy = remedy.into();
         }
-        if matches!(kind, Kind::BacklogGrowing | Kind::QueueFull) && symptom.detail == BLOCKED {
-            finding.cause = format!("{} {BLOCKED}.", finding.cause);
-            finding.remedy = REMEDY_FOR_GROUPS.into();
+        if matches!(kind, Kind::BacklogGrowing | Kind::QueueFull)
+            && let Some(remedy) = remedy_for_backlog(&symptom.detail)
+        {
+            finding.cause = format!("{} {}.", finding.cause, symptom.detail);
+            finding.remedy = remedy.into();
         }
         if matches!(kind, Kind::MessagesDiscarded | Kind::QueueFull)
             && let Some(stuck) = merged.get(&(Kind::ConsumerStuck, object.clone()))
@@ -80,6 +82,15 @@ pub(super) fn assess(assessor: &mut Assessor<'_>, cluster: &Cluster<'_>, mutes: 
         }
         // Another node's clock may be ahead.
         finding.since_ms = symptom.since_ms.min(facts.now_ms);
+    }
+}
+
+fn remedy_for_backlog(detail: &str) -> Option<&'static str> {
+    match detail {
+        BLOCKED => Some(REMEDY_FOR_GROUPS),
+        PAUSED => Some(Kind::QueuePaused.remedy()),
+        LIMITED => Some(Kind::QueueLimited.remedy()),
+        _ => None,
     }
 }
 
@@ -111,7 +122,7 @@ fn exists(topology: &Topology, symptom: &Symptom) -> bool {
 fn merge(sum: &mut Symptom, other: &Symptom) {
     // While a leadership moves, two nodes can report the same backlog.
     sum.count = match sum.kind {
-        Kind::QueueFull | Kind::NoConsumers | Kind::DeadLettersPending => {
+        Kind::QueueFull | Kind::NoConsumers | Kind::DeadLettersPending | Kind::QueueLimited => {
             sum.count.max(other.count)
         }
         _ => sum.count.saturating_add(other.count),
@@ -207,7 +218,10 @@ fn cause(facts: Facts<'_>, symptom: &Symptom) -> String {
         Kind::BacklogGrowing => {
             let minutes = facts.now_ms.saturating_sub(symptom.since_ms);
             let minutes = counted(minutes.div_ceil(60_000), "minute");
-            format!("Its consumers fell behind by {messages} in {minutes}.")
+            match &**detail {
+                LIMITED => format!("It has grown by {messages} in {minutes}."),
+                _ => format!("Its consumers fell behind by {messages} in {minutes}."),
+            }
         }
         Kind::MessagesDiscarded if detail == Discard::QueueFull.name() => {
             format!("It has refused {messages}, because it was full.")
@@ -218,7 +232,8 @@ fn cause(facts: Facts<'_>, symptom: &Symptom) -> String {
         Kind::UnroutablePublishes | Kind::ShovelUnroutable => {
             format!("It has discarded {messages} that matched no queue.")
         }
-        Kind::RequeueLoop => format!("{detail}."),
+        Kind::QueueLimited => format!("It has {messages} ready. {LIMITED}."),
+        Kind::RequeueLoop | Kind::GroupBlocked | Kind::OrderNotKept => format!("{detail}."),
         Kind::ConsumerStuck => format!("{detail}.{}", more("other consumer")),
         _ => format!("{detail}.{}", more("other link")),
     }

@@ -32,8 +32,8 @@ const PAUSE: Duration = Duration::from_micros(200);
 struct Periods {
     sharing: Sharing,
     stored: StoredBytes,
-    /// The vhosts that have `max-stored-bytes`, as of this version of the definitions.
-    limited: BTreeSet<Arc<str>>,
+    /// The vhosts' values of `max-stored-bytes`, as of this version of the definitions.
+    limited: BTreeMap<Arc<str>, u64>,
     version: Option<Version>,
 }
 
@@ -93,7 +93,7 @@ impl Periods {
         let topology = broker.topology.load_full();
         self.find_limited(&topology);
         // A vhost is measured even if it has no client here.
-        for name in &self.limited {
+        for name in self.limited.keys() {
             broker.quotas.meter(&Tenant::Vhost(Arc::clone(name)));
         }
         if lock(&broker.quotas.meters).is_empty() {
@@ -109,10 +109,10 @@ impl Periods {
         if self.version.replace(version) == Some(version) {
             return;
         }
-        let vhosts = topology
-            .vhosts()
-            .filter(|it| it.limits().quotas.limit(Quota::StoredBytes).is_some());
-        let limited = BTreeSet::from_iter(vhosts.map(|it| Arc::clone(it.name())));
+        let limited = BTreeMap::from_iter(topology.vhosts().filter_map(|it| {
+            let limit = it.limits().quotas.limit(Quota::StoredBytes)?;
+            Some((Arc::clone(it.name()), limit))
+        }));
         if limited != self.limited {
             self.limited = limited;
             self.stored = StoredBytes::default();
@@ -142,7 +142,8 @@ impl Periods {
         let limited = &self.limited;
         let owner = |id: QueueId| {
             let topology = broker.topology();
-            limited.get(&*topology.queue(id)?.vhost).cloned()
+            let (vhost, limit) = limited.get_key_value(&*topology.queue(id)?.vhost)?;
+            Some((Arc::clone(vhost), *limit))
         };
         for shard in (1..=lane.shards())
             .map(ShardId)

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
-use warren_broker_core::quotas::{Demand, Demands, Report, Tenant};
+use warren_broker_core::ids::QueueId;
+use warren_broker_core::quotas::{ByVhost, Demand, Demands, Report, Tenant};
 use warren_cluster::cluster::Cluster;
 use warren_cluster_core::ids::{NodeId, ShardId};
 
@@ -21,6 +22,8 @@ struct Response {
     tenants: Vec<TenantRates>,
     #[prost(message, repeated, tag = "3")]
     shards: Vec<ShardBytes>,
+    #[prost(string, repeated, tag = "4")]
+    slowed: Vec<String>,
 }
 
 #[derive(Clone, Message)]
@@ -41,6 +44,9 @@ struct ShardBytes {
     shard: u32,
     #[prost(btree_map = "string, uint64", tag = "2")]
     vhosts: BTreeMap<String, u64>,
+    /// The vhost of each backlog, by the queue's id.
+    #[prost(btree_map = "uint64, string", tag = "3")]
+    backlogs: BTreeMap<u64, String>,
 }
 
 pub(super) fn serve(quotas: Arc<NodeQuotas>, cluster: &Cluster) {
@@ -71,12 +77,19 @@ fn encode(report: &Report) -> Bytes {
     });
     let shards = report.shards.iter().map(|(shard, sums)| ShardBytes {
         shard: shard.0,
-        vhosts: sums.iter().map(|it| (it.0.to_string(), *it.1)).collect(),
+        vhosts: sums
+            .iter()
+            .map(|it| (it.0.to_string(), it.1.bytes))
+            .collect(),
+        backlogs: BTreeMap::from_iter(sums.iter().flat_map(|(vhost, stored)| {
+            stored.backlogs.iter().map(|it| (it.0, vhost.to_string()))
+        })),
     });
     let response = Response {
         serial: report.serial,
         tenants: tenants.collect(),
         shards: shards.collect(),
+        slowed: report.slowed.iter().map(ToString::to_string).collect(),
     };
     response.encode_to_vec().into()
 }
@@ -98,16 +111,23 @@ fn decode(bytes: Bytes) -> Result<Report, String> {
         Some((tenant, demands))
     });
     let shards = response.shards.into_iter().map(|it| {
-        let sums = it
-            .vhosts
-            .into_iter()
-            .map(|(name, sum)| (Arc::<str>::from(name), sum));
-        (ShardId(it.shard), BTreeMap::from_iter(sums))
+        let mut sums = ByVhost::new();
+        for (vhost, bytes) in it.vhosts {
+            sums.entry(vhost.into()).or_default().bytes = bytes;
+        }
+        for (queue, vhost) in it.backlogs {
+            sums.entry(vhost.into())
+                .or_default()
+                .backlogs
+                .push(QueueId(queue));
+        }
+        (ShardId(it.shard), sums)
     });
     Ok(Report {
         serial: response.serial,
         demands: demands.collect(),
         shards: shards.collect(),
+        slowed: response.slowed.into_iter().map(Into::into).collect(),
     })
 }
 
@@ -129,9 +149,14 @@ mod tests {
             report.demands.insert(kind("a".into()), demands);
         }
         report.shards.insert(ShardId(1), BTreeMap::new());
+        let stored = warren_broker_core::quotas::Stored {
+            bytes: 9,
+            backlogs: vec![QueueId(3), QueueId(4)],
+        };
         report
             .shards
-            .insert(ShardId(2), BTreeMap::from([("a".into(), 9)]));
+            .insert(ShardId(2), BTreeMap::from([("a".into(), stored)]));
+        report.slowed.insert("a".into());
         assert_eq!(decode(encode(&report)), Ok(report));
         assert!(decode(Bytes::from_static(&[0xff])).is_err());
     }

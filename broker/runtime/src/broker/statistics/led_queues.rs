@@ -70,6 +70,7 @@ pub(super) struct Sums {
     timestamps: BTreeMap<u64, u64>,
     offset_lags: BTreeMap<u64, u64>,
     largest_groups: BTreeMap<u64, u64>,
+    blocked_times: BTreeMap<u64, u64>,
     groups: u64,
     blocked_groups: u64,
 }
@@ -265,6 +266,7 @@ impl Sums {
         self.blocked_groups = operation(self.blocked_groups, levels.groups.blocked);
         for (counts, value) in [
             (&mut self.largest_groups, levels.groups.largest),
+            (&mut self.blocked_times, levels.groups.blocked_since),
             (&mut self.timestamps, levels.head_timestamp),
             (&mut self.offset_lags, levels.offset_lag),
         ] {
@@ -281,6 +283,7 @@ impl Sums {
                 count: self.groups,
                 blocked: self.blocked_groups,
                 largest: self.largest_groups.keys().next_back().copied().unwrap_or(0),
+                blocked_since: self.blocked_times.keys().next().copied().unwrap_or(0),
                 ..GroupLevels::default()
             },
             oldest: self.timestamps.keys().next().copied(),

@@ -26,7 +26,7 @@ const PAGE_BYTES_MAX: usize = 768;
 /// A smaller page joins the previous one.
 const PAGE_BYTES_MIN: usize = PAGE_BYTES_MAX / 4;
 
-const FIGURES: usize = 23;
+const FIGURES: usize = 24;
 pub(super) type Figures = [u64; FIGURES];
 
 // The length of a row must fit into its length byte.
@@ -75,6 +75,7 @@ impl TableValue for QueueLevels {
             self.groups.largest,
             self.groups.is_exhausted.into(),
             self.migrated,
+            self.groups.blocked_since,
         ]
     }
 
@@ -100,6 +101,7 @@ impl TableValue for QueueLevels {
                 blocked: figures[19],
                 largest: figures[20],
                 is_exhausted: figures[21] != 0,
+                blocked_since: figures[23],
             },
             attempts: Attempts {
                 refused: figures[14],
@@ -499,6 +501,7 @@ mod tests {
                 blocked: 14,
                 largest: 15,
                 is_exhausted: true,
+                blocked_since: 24,
             },
             attempts: Attempts {
                 refused: u64::MAX - 10,

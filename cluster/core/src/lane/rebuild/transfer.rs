@@ -109,6 +109,17 @@ impl Sending {
         }
     }
 
+    /// Derives the state of the download from the receiver's latest request.
+    fn follow_request(&mut self, kind: &TransferKind, shard: ShardId, log: &mut Log) {
+        let offered = self.checkpoint(shard, log);
+        let download = match (kind, offered.filter(|it| Some(it.index) == self.index)) {
+            (TransferKind::Pull { .. }, _) => Download::Running,
+            (_, Some(checkpoint)) => Download::Finished(checkpoint),
+            (_, None) => Download::NotBegun,
+        };
+        self.set_download(download, shard, log);
+    }
+
     /// The checkpoint that offers name.
     fn checkpoint(&self, shard: ShardId, log: &Log) -> Option<DurableCheckpoint> {
         match self.download {
@@ -378,16 +389,7 @@ impl<M: Machine, T: Copy> Rebuild<'_, M, T> {
         sending.progress.handle_request(&kind, now);
         sending.offered_at = Some(now);
         let log = &mut self.shards.store.log;
-        let download = match kind {
-            TransferKind::Pull { .. } => Some(Download::Running),
-            _ => {
-                let offered = sending.checkpoint(shard, log);
-                offered
-                    .filter(|it| it.index == index)
-                    .map(Download::Finished)
-            }
-        };
-        sending.set_download(download.unwrap_or(Download::NotBegun), shard, log);
+        sending.follow_request(&kind, shard, log);
         let durable = log.durable_checkpoint(shard);
         let same = durable.is_some_and(|durable| durable.number == number);
         match kind {

@@ -53,7 +53,8 @@ fn stream_with_a_third_of_the_disk_never_fills_it() {
     }
 }
 
-/// Passes messages through a shard, while shard 0 gets a trickle. Returns the bytes of their bodies.
+/// Passes messages through a shard, while shard 0 gets a trickle. Returns the bytes of their
+/// bodies.
 fn pass_traffic(model: &mut Model, shard: usize, ids: std::ops::Range<u64>) -> u64 {
     for id in ids.clone() {
         model.append(shard, &[publish(QUEUE, id, 4_000), settle(QUEUE, id)]);

@@ -17,6 +17,7 @@ use crate::system;
 
 const VHOST: &str = "noisy";
 const QUEUE: &str = "backlog";
+const RESULTS: &str = "results";
 const BODY_BYTES: usize = 8 << 10;
 const STORED_BYTES: u64 = 1 << 20;
 const QUOTAS: [(&str, u64); 5] = [
@@ -60,7 +61,8 @@ impl NoisyTenant {
         })
     }
 
-    /// Checks that the vhost has stopped at its limit, and has all its confirmed messages.
+    /// Checks that the vhost has stopped at its limit, and has all its confirmed messages. A worker
+    /// must be able to drain it, although it publishes a result before each acknowledgement.
     pub(super) fn finish(mut self, cluster: &Cluster<'_>, runtime: &Runtime) -> Result<()> {
         let is_full = |it: &Value| it["quota"] == "max-stored-bytes" && it["reached"] == true;
         system::until("a full vhost", FILL_LIMIT, || {
@@ -78,10 +80,19 @@ impl NoisyTenant {
             (1..=most).contains(&stored),
             "the noisy vhost has confirmed {stored} bytes"
         );
+        let path = format!("vhost-limits/{VHOST}/max-message-rate");
+        cluster.request("DELETE", &path, &Value::Null)?;
         runtime.block_on(async {
             let consumer = Client::connect(&uri(cluster, 0)).await?;
+            consumer.declare(RESULTS, Kind::Durable).await?;
             while let Some(message) = consumer.get(QUEUE).await? {
                 missing.remove(&number_of(&message.delivery.data));
+                let confirm = send_when_unblocked(&consumer.channel, RESULTS, b"done").await?;
+                ensure!(
+                    answer("a confirm", confirm).await?.is_ack(),
+                    "a result was refused"
+                );
+                answer("an ack", message.delivery.acker.ack(Default::default())).await?;
             }
             consumer.close().await
         })?;

@@ -1,11 +1,11 @@
 //! Checks the quotas of a vhost, into which clients of all protocols publish without a pause.
 //!
 //! Nodes end their periods at different times, reports get lost, leaderships move, and a node
-//! crashes.
+//! crashes. Workers then drain the full vhost, although each of their tasks publishes a result.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::Buf as _;
+use bytes::{Buf as _, BytesMut};
 use warren_broker_core::definitions::{Quota, Quotas};
 use warren_broker_core::protocol::Protocol;
 use warren_broker_core::quotas::PERIOD_MILLIS;
@@ -22,6 +22,9 @@ use crate::run_options::any;
 use crate::trace::Trace;
 
 const TOPIC: &str = "flood";
+const RESULTS: &str = "results";
+/// The body of every result. No message of the flood has this number.
+const RESULT: usize = 999_999_999;
 /// The number of queues that get each message.
 const COPIES: u64 = 3;
 const BODY_BYTES: u64 = 1000;
@@ -32,7 +35,7 @@ const PATIENCE_MICROS: u64 = 240 * SECOND;
 #[must_use]
 pub fn run_quotas(seed: u64, trace: Trace) -> Report {
     let mut it = QuotaRun::new(Run::new(seed, trace));
-    it.connect_consumers();
+    it.connect_consumers(TOPIC);
     it.connect_publishers(0);
     it.check_rate();
     it.check_stored_bytes();
@@ -63,14 +66,22 @@ struct Client {
     refused: u64,
     /// The client publishes until it has this many confirms.
     goal: u64,
+    /// A worker's acknowledgements, each by the sequence of the result whose confirm it waits for.
+    acks: Option<BTreeMap<u64, BytesMut>>,
+    results: u64,
 }
 
 impl Client {
-    fn connect(cluster: &mut Cluster, number: u64, protocol: Protocol, filter: &str) -> Self {
+    fn connect(
+        cluster: &mut Cluster,
+        number: u64,
+        protocol: Protocol,
+        (topic, filter): (&str, &str),
+    ) -> Self {
         let settings = Settings {
             name: format!("{filter}-{number}"),
             protocol,
-            topic: TOPIC.to_owned(),
+            topic: topic.to_owned(),
             filter: filter.to_owned(),
             queue: if protocol == Protocol::Amqp091 {
                 Queue::Durable
@@ -91,6 +102,8 @@ impl Client {
             confirmed: 0,
             refused: 0,
             goal: 0,
+            acks: (topic == RESULTS).then(BTreeMap::new),
+            results: 0,
         }
     }
 
@@ -115,11 +128,28 @@ impl Client {
             self.wire.heartbeat(&mut socket.output);
         }
         socket.pump_up_to(cluster, [usize::MAX; 3]);
-        while let Some((size, event)) = self.wire.read(&socket.input, &mut socket.output) {
+        let mut answer = BytesMut::new();
+        while let Some((size, event)) = self.wire.read(&socket.input, &mut answer) {
             cluster.trace.bytes(&socket.input[..size]);
             socket.input.advance(size);
+            match (&event, &mut self.acks) {
+                (Some(Event::Delivered(_)), Some(acks)) => {
+                    self.results += 1;
+                    let body = RESULT.to_string().into_bytes();
+                    self.wire.publish(self.results, &body, &mut socket.output);
+                    acks.insert(self.results, answer.split());
+                }
+                (Some(Event::Confirmed(first, last)), Some(acks)) => {
+                    answer.extend(
+                        acks.extract_if(*first..=*last, |_, _| true)
+                            .flat_map(|it| it.1),
+                    );
+                }
+                _ => {}
+            }
+            socket.output.extend_from_slice(&answer.split());
             match event {
-                None => {}
+                None | Some(Event::Delivered(RESULT)) => {}
                 Some(Event::Subscribed) => self.is_subscribed = true,
                 Some(Event::Confirmed(first, last)) => {
                     for (_, number) in self.sent.range(first..=last) {
@@ -131,6 +161,7 @@ impl Client {
                 Some(Event::Failed(text)) => cluster.fail("quota-resumes", &text),
             }
         }
+        socket.output.extend_from_slice(&answer);
     }
 }
 
@@ -172,9 +203,13 @@ impl QuotaRun {
         it
     }
 
-    fn connect_consumers(&mut self) {
-        let connect = |at| Client::connect(&mut self.run.cluster, at, Protocol::Amqp091, TOPIC);
-        self.consumers = (0..COPIES).map(connect).collect();
+    /// With the topic [`RESULTS`], the consumers are workers, whose results another client
+    /// consumes.
+    fn connect_consumers(&mut self, topic: &str) {
+        let mut connect =
+            |at, topics| Client::connect(&mut self.run.cluster, at, Protocol::Amqp091, topics);
+        self.consumers = (0..COPIES).map(|at| connect(at, (topic, TOPIC))).collect();
+        self.consumers.push(connect(COPIES, (TOPIC, RESULTS)));
         self.run_until("consumers subscribe", |it| {
             it.consumers.iter().all(|it| it.is_subscribed)
         });
@@ -187,7 +222,7 @@ impl QuotaRun {
                 &mut self.run.cluster,
                 at,
                 protocol,
-                "unused",
+                (TOPIC, "unused"),
             ));
         }
         self.run_until("publishers connect", |it| {
@@ -262,7 +297,7 @@ impl QuotaRun {
             );
         }
         if !self.run.cluster.is_over() {
-            self.connect_consumers();
+            self.connect_consumers(RESULTS);
             self.drain();
         }
     }

@@ -62,6 +62,10 @@ impl Client {
         self.is_subscribed && self.socket.closes_at.is_none()
     }
 
+    pub(super) fn host(&self) -> usize {
+        self.socket.host
+    }
+
     pub(super) fn is_suspected(&self, cluster: &mut Cluster) -> bool {
         cluster.checker.node = cluster.hosts[self.socket.host].id.0;
         cluster.checker.is_doubtful()
@@ -152,7 +156,13 @@ impl Client {
             match frame.kind {
                 FrameKind::Heartbeat | FrameKind::Header => {}
                 FrameKind::Method => {
-                    self.handle_method(&Method::parse(frame.payload).expect("a method"), ledger);
+                    let method = Method::parse(frame.payload).expect("a method");
+                    if matches!(method, Method::ConnectionClose(_))
+                        && let Err((invariant, text)) = ledger.check_closed(self.number)
+                    {
+                        cluster.fail(invariant, &text);
+                    }
+                    self.handle_method(&method, ledger);
                 }
                 FrameKind::Body => {
                     let (key, _) = body::read(frame.payload).expect("a published body");

@@ -29,6 +29,8 @@ pub(super) struct Ledger {
     pub(super) held: BTreeSet<(MessageKey, u32)>,
     /// The clients whose node may have been declared down. They can have outdated deliveries.
     pub(super) suspected: BTreeSet<u32>,
+    /// No fault is in progress, so a node closes connections only for planned operations.
+    pub(super) is_maintenance: bool,
 }
 
 impl Ledger {
@@ -48,6 +50,19 @@ impl Ledger {
                 self.check_order(client, key)
             }
             _ => Ok(()),
+        }
+    }
+
+    /// A worker keeps processing its messages after its connection has closed, while others
+    /// continue their groups.
+    pub(super) fn check_closed(&self, client: u32) -> Checked {
+        let held = self.held.iter().find(|it| it.1 == client);
+        match held.filter(|_| self.is_maintenance) {
+            Some((key, _)) => Err((
+                "group-order-in-maintenance",
+                format!("{client} was disconnected while it held {key:?}"),
+            )),
+            None => Ok(()),
         }
     }
 

@@ -1,7 +1,7 @@
 //! Checks ordered groups and fair queues while workers, leaders and nodes fail (rule 25).
 //!
 //! The ordered queue is used during the faults, and has a poison group. The fair queue gets its
-//! backlog before the faults, and is consumed after them.
+//! backlog before the faults, and is consumed after them. In between, each node is drained.
 
 mod client;
 mod ledger;
@@ -186,11 +186,38 @@ impl Run {
                 .waiting()
                 .all(|it| it.queue == FAIR || is_poison(*it))
         });
+        self.run_until("liveness", Self::is_settled);
+        self.ledger.is_maintenance = true;
+        (0..self.cluster.hosts.len()).for_each(|at| self.drain_node(at));
+        self.ledger.is_maintenance = false;
         self.is_ending = true;
         self.run_until("liveness", |run| {
             run.is_settled() && run.ledger.waiting().next().is_none()
         });
         self.cluster.watch_states();
+    }
+
+    /// Closes the node's connections and moves a leadership, while the workers are busy.
+    fn drain_node(&mut self, at: usize) {
+        for _ in 0..100 {
+            self.cluster.round();
+            self.act();
+            self.turn_clients();
+            self.cluster.pass(2_000);
+        }
+        let Some(node) = &mut self.cluster.hosts[at].node else {
+            return;
+        };
+        node.drain_clients();
+        if let Some((shard, _, successor)) = self.cluster.leader_and_successor() {
+            self.cluster.transfer_leadership(shard, successor);
+        }
+        let newest = self.opened;
+        self.turn_clients();
+        self.run_until("liveness", |run| {
+            let mut clients = run.clients.iter();
+            clients.all(|it| it.host() != at || it.number > newest)
+        });
     }
 
     fn is_settled(&self) -> bool {

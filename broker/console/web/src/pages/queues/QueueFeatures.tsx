@@ -17,6 +17,7 @@ export function QueueFeatures({ queue }: { queue: Schema["Queue"] }) {
         (has("max-length") || has("max-length-bytes")) && "limit",
         has("max-priority") && "priority",
         has("group-by") && "groups",
+        has("max-delivery-rate") && "rate",
         (queue.policy || queue.operator_policy) && "policy",
       ]}
     />

@@ -21,8 +21,10 @@ import { MessageBrowser } from "~/pages/messages/MessageBrowser";
 import { MessageSearch } from "~/pages/messages/MessageSearch";
 import { PublishDialog } from "~/pages/messages/PublishDialog";
 import { ObjectProblems } from "~/pages/problems/ObjectProblems";
+import { hasRole } from "~/state/session";
 import { AddQueueDialog } from "./AddQueueDialog";
 import { DeleteQueuesDialog } from "./DeleteQueuesDialog";
+import { PauseDialog, ResumeDialog } from "./PauseDialog";
 import { PurgeQueuesDialog } from "./PurgeQueuesDialog";
 import { QueueActivity } from "./QueueActivity";
 import { discardedTotal } from "./QueueDiscards";
@@ -52,6 +54,13 @@ export function QueuePage({ vhost, name }: ObjectRef) {
         Publish
       </Button>
       <Button opens={<AddQueueDialog template={data} />}>Clone</Button>
+      {data.type !== "stream" &&
+        hasRole("policymaker") &&
+        (data.pause ? (
+          <Button opens={<ResumeDialog queue={data} />}>Resume</Button>
+        ) : (
+          <Button opens={<PauseDialog queue={data} />}>Pause</Button>
+        ))}
       {data.type !== "stream" && (
         <Button danger opens={<PurgeQueuesDialog queues={[data]} />}>
           Purge

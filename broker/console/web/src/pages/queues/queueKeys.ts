@@ -9,6 +9,7 @@ export const OPERATOR_POLICY_KEYS: Suggestion[] = [
   ["Max bytes", "max-length-bytes", "number", "Bytes"],
   ["Overflow", "overflow", "text", "reject-publish"],
   ["Delivery limit", "delivery-limit", "number", "Attempts"],
+  ["Delivery rate", "max-delivery-rate", "text", "5/min"],
 ];
 
 export const QUEUE_POLICY_KEYS: Suggestion[] = [
@@ -23,7 +24,7 @@ export const QUEUE_POLICY_KEYS: Suggestion[] = [
 ];
 
 const ARGUMENT_KEYS: Suggestion[] = [
-  ...QUEUE_POLICY_KEYS,
+  ...QUEUE_POLICY_KEYS.filter(([, key]) => key !== "max-delivery-rate"),
   ["Single active consumer", "single-active-consumer", "boolean"],
   ["Max priority", "max-priority", "number", "1 to 255"],
 ];

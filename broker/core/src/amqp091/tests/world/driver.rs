@@ -11,6 +11,10 @@ impl Driver for World {
         None
     }
 
+    fn meters(&self) -> &dyn crate::quotas::MeterDirectory {
+        &*self.options.endpoint.meters
+    }
+
     fn home(&self) -> NodeIncarnation {
         HOME
     }

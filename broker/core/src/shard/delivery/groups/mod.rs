@@ -16,6 +16,7 @@ mod dropping;
 mod schedule;
 mod slab;
 mod sorted_list;
+mod suspects;
 
 use std::ops::RangeInclusive;
 
@@ -23,12 +24,13 @@ use warren_cluster_core::broken;
 use warren_cluster_core::ids::Time;
 use warren_cluster_core::machine::Bodies;
 
-use super::Delivery;
 use super::checked_out::State;
 use super::eviction::Head;
 use super::quarantine::QUARANTINE;
 use super::run_set::RunSet;
-use crate::definitions::grouping::Grouping;
+use super::settling::{Runs, add_to_runs};
+use super::{Delivery, ServeContext};
+use crate::definitions::grouping::{GroupMode, Grouping};
 use crate::ids::MessageId;
 use crate::shard::group_report::{Blocker, GroupLevels, GroupReport, GroupStatus};
 use crate::shard::queue::blocks::Blocks;
@@ -37,6 +39,7 @@ use crate::shard::queue::group_keys::{GroupKey, NO_GROUP};
 use crate::shard::queue::{EXPIRED_ON_ARRIVAL, Queue};
 use dropping::Dropping;
 use schedule::{Member, Sample, Schedule};
+use suspects::Suspects;
 
 /// The number of messages that one call adds to the schedule.
 const INDEXED_PER_STEP: u32 = 2048;
@@ -46,6 +49,9 @@ const FETCHED_MESSAGES_MAX: u64 = 100_000;
 const FETCHED_BYTES_MAX: u64 = 256 << 20;
 /// It also stops at this part of a length limit, which leaves room for the messages in flight.
 const FETCHED_PART_OF_LIMIT: u64 = 10;
+
+/// A resigning leader names at most this many runs of delivered messages per queue.
+const DELIVERED_RUNS_MAX: usize = 16_384;
 
 /// The leader's state of a queue with groups.
 #[derive(Debug)]
@@ -63,6 +69,7 @@ pub(crate) struct Groups {
     /// The first and the latest message of the current round of `drop-head` and expiry.
     drops: Option<(u64, u64)>,
     dropping: Dropping,
+    pub(super) suspects: Suspects,
     /// While the queue is being served, the number of deferred groups that wait for a drop.
     kept_credit: u64,
     /// See [`Delivery::expiry_time`].
@@ -82,10 +89,15 @@ impl Groups {
             unreadable: RunSet::NONE,
             drops: None,
             dropping: Dropping::default(),
+            suspects: Suspects::default(),
             kept_credit: 0,
             expiry_paused_at: None,
             is_reading: false,
         }
+    }
+
+    fn set_time(&mut self, now: Time) {
+        self.schedule.seconds = u32::try_from(now.0 / 1000).unwrap_or(u32::MAX);
     }
 
     pub(super) fn is_indexed(&self) -> bool {
@@ -165,6 +177,7 @@ impl Groups {
     pub(super) fn removed(&mut self, id: u64) {
         self.schedule.release(id, false);
         self.dropping.remove(id);
+        self.suspects.forget(id);
         self.read_keys.remove(id);
     }
 
@@ -191,7 +204,11 @@ impl Groups {
             .group_key(id)
             .or_else(|| self.read_keys.get(id).copied())?;
         let group = key.group();
-        let rank = queue.rank(queue.messages.get(id)?.band);
+        // A quorum queue's default priority would let a group starve one that sets the lowest.
+        let rank = match queue.messages.get(id)?.band {
+            0 if self.settings.mode.is_fair() => 0,
+            band => queue.rank(band),
+        };
         Some(Member { id, group, rank })
     }
 
@@ -242,6 +259,52 @@ impl Delivery {
     pub(crate) fn has_ordered_groups(&self) -> bool {
         self.groups()
             .is_some_and(|it| it.settings.mode.is_ordered())
+    }
+
+    #[inline]
+    pub(crate) fn has_fair_groups(&self) -> bool {
+        self.groups().is_some_and(|it| it.settings.mode.is_fair())
+    }
+
+    /// The message that a fair queue drops at its length limit.
+    pub(super) fn head_of_largest_group(&self) -> Option<u64> {
+        let groups = self.groups().filter(|it| it.settings.mode.is_fair());
+        groups?.schedule.head_of_largest()
+    }
+
+    /// The ready messages of a group that this leader has indexed.
+    pub(crate) fn size_of_group(&self, group: u64) -> u64 {
+        self.groups().map_or(0, |it| it.schedule.size_of(group))
+    }
+
+    /// The runs of the checked-out messages, if the queue has groups and the runs are few.
+    pub(crate) fn delivered_runs(&self) -> Option<Vec<(u64, u64)>> {
+        self.groups()?;
+        let mut runs = Runs::default();
+        for (id, _) in self.checked_out.range(0..=u64::MAX) {
+            add_to_runs(&mut runs, id);
+            if runs.len() > DELIVERED_RUNS_MAX {
+                return None;
+            }
+        }
+        Some(runs.to_vec())
+    }
+
+    /// Brings the groups up to date before the queue is served.
+    #[inline(never)]
+    pub(super) fn prepare_groups(
+        &mut self,
+        queue: &mut Queue,
+        serve: ServeContext,
+        bodies: &mut dyn Bodies,
+    ) {
+        if let Some(groups) = self.groups_mut() {
+            groups.set_time(serve.now.wall);
+        }
+        self.review_suspects(queue, serve, bodies);
+        if self.can_index_groups() {
+            self.index_groups(queue, serve.now.wall, bodies);
+        }
     }
 
     /// Whether a federation link should treat the queue as empty, because all its groups are
@@ -360,13 +423,15 @@ impl Delivery {
     pub(super) fn acknowledge_in_groups(&mut self, slot: u32, ids: RangeInclusive<u64>) {
         let releases = broken!("group_released_before_commit");
         if let Some(groups) = &mut self.extras.groups
-            && (groups.settings.batch_size > 1 || releases)
+            && (groups.settings.batch_size > 1
+                || groups.settings.mode == GroupMode::Fair
+                || releases)
         {
             self.checked_out.for_range(ids, |id, entry| {
                 if entry.state == State::Held(slot) {
                     match releases {
                         true => groups.removed(id),
-                        false => groups.schedule.acknowledge(id),
+                        false => groups.schedule.rest(id),
                     }
                 }
             });
@@ -375,10 +440,11 @@ impl Delivery {
 
     /// Adds the next messages to the schedule, and asks for another step if more remain.
     #[cold]
-    pub(super) fn index_groups(&mut self, queue: &Queue, now: Time, bodies: &mut dyn Bodies) {
+    pub(crate) fn index_groups(&mut self, queue: &Queue, now: Time, bodies: &mut dyn Bodies) {
         let Some(mut groups) = self.extras.groups.take() else {
             return;
         };
+        groups.set_time(now);
         for _ in 0..INDEXED_PER_STEP {
             match (groups.taken_from, groups.ready_from) {
                 _ if groups.is_reading => break,
@@ -464,6 +530,7 @@ impl Delivery {
             blocked: it.schedule.blocked_count(),
             largest: it.schedule.largest_size(),
             is_exhausted: it.is_exhausted(),
+            blocked_since: it.schedule.blocked_since().map_or(0, u64::from),
         })
     }
 

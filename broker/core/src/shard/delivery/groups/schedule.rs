@@ -41,6 +41,14 @@ const RETRY: u64 = 1 << (POSITION_BITS - 1);
 /// acknowledgement would shuffle the groups in each round, which scatters reads and settles.
 const RESERVED: u64 = 1 << (POSITION_BITS - 2);
 
+/// The bits of a fair queue's position that hold its ticket. Those above it hold the group's number
+/// of unacknowledged messages, so that the group with the fewest is next.
+const TICKET_BITS: u32 = 46;
+const TICKET: u64 = (1 << TICKET_BITS) - 1;
+const LOAD_MAX: u32 = (1 << (POSITION_BITS - 2 - TICKET_BITS)) - 1;
+/// The maximum number of small subqueues among which the largest one is sought for a drop.
+const DROP_CANDIDATES_MAX: usize = 64;
+
 /// A message, with the hash of its group and the rank of its priority.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Member {
@@ -59,6 +67,9 @@ struct Subqueue {
     turn: u64,
     ready: u32,
     taken: u32,
+    /// The number of taken messages that no consumer works on, because they are acknowledged or
+    /// wait for a retry.
+    resting: u32,
     owner: Option<Box<Owner>>,
 }
 
@@ -68,19 +79,19 @@ struct Subqueue {
 struct Owner {
     holder: Holder,
     batch_size: u32,
-    /// The number of taken messages that are acknowledged.
-    acknowledged: u32,
 }
 
 // With its entries in `slots` and `turns`, a group must fit into 150 bytes.
-const _: () = assert!(size_of::<Subqueue>() <= 72);
+const _: () = assert!(size_of::<Subqueue>() <= 80);
 
 #[derive(Clone, Copy, Debug)]
 struct Taken {
     slot: u32,
+    /// When the message was taken, in seconds since 1970.
+    since: u32,
     offset: u16,
     rank: u8,
-    is_acknowledged: bool,
+    is_resting: bool,
 }
 
 impl Record for Taken {
@@ -110,9 +121,11 @@ pub(super) struct Schedule {
     /// A tree never pauses to rehash, and no choice of keys makes it slow.
     slots: BTreeMap<u64, u32>,
     /// The subqueues that may deliver, highest priority first. Within a priority, a fair queue
-    /// orders them by ticket, and another queue by their oldest message.
+    /// orders them by load and ticket, and another queue by their oldest message.
     turns: BTreeMap<u64, u32>,
     tickets: u64,
+    /// The time of the current step, in seconds since 1970.
+    pub(super) seconds: u32,
     /// The number of turns with [`RETRY`].
     retries: u32,
     /// The number of subqueues that have ready messages.
@@ -144,7 +157,7 @@ impl Subqueue {
     /// Whether the group has an owner that may get another message.
     fn can_continue(&self) -> bool {
         let owner = self.owner.as_ref();
-        self.ready > 0 && owner.is_some_and(|it| self.taken - it.acknowledged < it.batch_size)
+        self.ready > 0 && owner.is_some_and(|it| self.taken - self.resting < it.batch_size)
     }
 }
 
@@ -156,6 +169,7 @@ impl Schedule {
             slots: BTreeMap::new(),
             turns: BTreeMap::new(),
             tickets: 0,
+            seconds: 0,
             retries: 0,
             with_ready: 0,
             was_retry_last: false,
@@ -219,16 +233,15 @@ impl Schedule {
         let Taken { slot, rank, .. } = message;
         let subqueue = &mut self.subqueues[slot];
         subqueue.taken -= 1;
+        subqueue.resting -= u32::from(message.is_resting);
         if is_ready || subqueue.taken == 0 {
             subqueue.owner = None;
-        } else if let Some(owner) = &mut subqueue.owner {
-            owner.acknowledged -= u32::from(message.is_acknowledged);
         }
         if is_ready {
             self.insert(slot, pack(id, rank));
             if !self.mode.is_fair() && self.is_ordered(unpack(self.subqueues[slot].key).0) {
-                self.tickets += 1;
-                self.set_turn(slot, RETRY | self.tickets);
+                let ticket = self.issue_ticket();
+                self.set_turn(slot, RETRY | ticket);
             }
         }
         self.update(slot);
@@ -245,7 +258,6 @@ impl Schedule {
             let owner = Owner {
                 holder,
                 batch_size: size.into(),
-                acknowledged: 0,
             };
             self.subqueues[slot].owner = Some(Box::new(owner));
             self.update(slot);
@@ -254,14 +266,12 @@ impl Schedule {
         self.batch.is_some()
     }
 
-    /// Records an acknowledgement that is not committed yet.
-    pub(super) fn acknowledge(&mut self, id: u64) {
-        if let Some(message) = self.taken.get_mut(id)
-            && let Some(owner) = &mut self.subqueues[message.slot].owner
-        {
-            message.is_acknowledged = true;
-            owner.acknowledged += 1;
+    /// Records that no consumer works on a taken message any more.
+    pub(super) fn rest(&mut self, id: u64) {
+        if let Some(message) = self.taken.get_mut(id).filter(|it| !it.is_resting) {
+            message.is_resting = true;
             let slot = message.slot;
+            self.subqueues[slot].resting += 1;
             self.update(slot);
         }
     }
@@ -270,16 +280,39 @@ impl Schedule {
     pub(super) fn first_owner(&self) -> Option<(Holder, u32)> {
         let subqueue = &self.subqueues[self.current().filter(|_| self.batch.is_none())?];
         let owner = subqueue.owner.as_ref()?;
-        Some((owner.holder, subqueue.taken - owner.acknowledged))
+        Some((owner.holder, subqueue.taken - subqueue.resting))
     }
 
-    /// Skips the group of [`Self::first_owner`] until it changes. With `disowns`, it waits until it
-    /// has no taken message, and is then free for any consumer.
-    pub(super) fn skip_first(&mut self, disowns: bool) {
-        if let Some(slot) = self.current() {
-            self.subqueues[slot].owner.take_if(|_| disowns);
-            self.set_turn(slot, 0);
+    /// Skips the first group until it changes, and returns its slot. With `disowns`, an ordered
+    /// group waits until it has no taken message, and is then free for any consumer.
+    pub(super) fn skip_first(&mut self, disowns: bool) -> Option<u32> {
+        let slot = self.current()?;
+        self.batch = None;
+        self.subqueues[slot].owner.take_if(|_| disowns);
+        self.set_turn(slot, 0);
+        Some(slot)
+    }
+
+    /// Undoes [`Self::skip_first`]. The slot may be free by now, or belong to another group.
+    pub(super) fn end_skip(&mut self, slot: u32) -> bool {
+        let exists = self.subqueues.contains(slot) && self.deferred.iter().all(|it| it.0 != slot);
+        if exists {
+            self.update(slot);
         }
+        exists
+    }
+
+    /// Like [`Self::end_skip`], and gives the group the next turn if `id` is its next message.
+    pub(super) fn put_first(&mut self, slot: u32, id: u64) {
+        if self.end_skip(slot) && self.subqueues.contains(slot) {
+            let subqueue = &self.subqueues[slot];
+            let is_next = subqueue.list.first().is_some_and(|it| unpack(it).0 == id);
+            self.batch = (is_next && !self.is_blocked(subqueue)).then_some(slot);
+        }
+    }
+
+    pub(super) fn is_in_batch(&self) -> bool {
+        self.batch.is_some()
     }
 
     /// Skips the first group, which must not change until [`Self::restore_deferred`]. Returns false
@@ -311,6 +344,7 @@ impl Schedule {
         if let Some(&Taken { slot, .. }) = self.taken.get(id) {
             self.subqueues[slot].owner = None;
             self.update(slot);
+            self.rest(id);
         }
     }
 
@@ -353,6 +387,24 @@ impl Schedule {
         largest.or_else(small).map_or(0, u64::from)
     }
 
+    /// The next message of a subqueue that is at least half as large as any other. Among many small
+    /// ones, it may be of any size.
+    pub(super) fn head_of_largest(&self) -> Option<u64> {
+        let large = self.large.iter().rev().map(|it| &it.1);
+        let slots = large.chain(self.slots.values().filter(|_| self.large.is_empty()));
+        let candidates = slots
+            .take(DROP_CANDIDATES_MAX)
+            .map(|it| &self.subqueues[*it]);
+        let heads = candidates.filter_map(|it| Some((it.ready, Reverse(it.list.first()?))));
+        heads.max().map(|(_, Reverse(entry))| unpack(entry).0)
+    }
+
+    /// The ready messages of a group, of all priorities.
+    pub(super) fn size_of(&self, group: u64) -> u64 {
+        let slots = self.slots.range(pack(group, 0)..=pack(group, u8::MAX));
+        slots.map(|it| u64::from(self.subqueues[*it.1].ready)).sum()
+    }
+
     /// The subqueues with the most ready messages, each with its next message. Among more than
     /// [`EXAMINED_MAX`] subqueues, an omitted one is small, or less than twice as large as any
     /// listed one.
@@ -390,6 +442,18 @@ impl Schedule {
             })
         });
         samples.take(limit).collect()
+    }
+
+    /// When the oldest message was taken that blocks a group which [`Self::blocked`] can list.
+    pub(super) fn blocked_since(&self) -> Option<u32> {
+        let examined = if self.blocked_count() > 0 {
+            EXAMINED_MAX
+        } else {
+            0
+        };
+        let oldest = self.taken.range(0..=u64::MAX).take(examined);
+        let blocking = oldest.filter(|it| self.is_blocked(&self.subqueues[it.1.slot]));
+        blocking.map(|it| it.1.since).min()
     }
 
     /// Frees a part of a discarded schedule. Returns true if little is left.
@@ -458,19 +522,24 @@ impl Schedule {
             let (id, rank) = unpack(entry);
             let message = Taken {
                 slot,
+                since: self.seconds,
                 offset: 0,
                 rank,
-                is_acknowledged: false,
+                is_resting: false,
             };
             self.taken.insert(id, message, 0);
             self.subqueues[slot].taken += 1;
         }
         if !broken!("group_keeps_turn") {
-            self.tickets += 1;
-            let ticket = RESERVED | self.tickets;
+            let ticket = RESERVED | self.issue_ticket();
             self.set_turn(slot, if self.mode.is_fair() { ticket } else { 0 });
         }
         self.update(slot);
+    }
+
+    fn issue_ticket(&mut self) -> u64 {
+        self.tickets = self.tickets % TICKET + 1;
+        self.tickets
     }
 
     fn insert(&mut self, slot: u32, entry: u64) {
@@ -520,18 +589,23 @@ impl Schedule {
             turn,
             ready,
             taken,
+            resting,
             ..
         } = *subqueue;
         let keeps_ticket = ready > 0 && turn & RESERVED != 0;
         let without_turn = if keeps_ticket { turn } else { 0 };
         let next_turn = first.map(unpack).map_or(without_turn, |(id, rank)| {
-            let position = if !self.mode.is_fair() && turn & RETRY == 0 {
+            let position = if self.mode.is_fair() {
+                let ticket = if turn == 0 {
+                    self.issue_ticket()
+                } else {
+                    turn & TICKET
+                };
+                u64::from((taken - resting).min(LOAD_MAX)) << TICKET_BITS | ticket
+            } else if turn & RETRY == 0 {
                 id
-            } else if turn == 0 {
-                self.tickets += 1;
-                self.tickets
             } else {
-                turn & POSITION & !RESERVED
+                turn & POSITION
             };
             (u64::from(u8::MAX - rank) << POSITION_BITS) | position
         });

@@ -41,6 +41,11 @@ impl<T: Default> Slab<T> {
         number * PAGE_SLOTS + at
     }
 
+    pub(super) fn contains(&self, slot: u32) -> bool {
+        let page = self.pages.get((slot / PAGE_SLOTS) as usize);
+        page.is_some_and(|it| it.used & 1 << (slot % PAGE_SLOTS) != 0)
+    }
+
     pub(super) fn remove(&mut self, slot: u32) {
         self[slot] = T::default();
         let page = &mut self.pages[(slot / PAGE_SLOTS) as usize];

@@ -43,7 +43,8 @@ pub(super) struct Install<M> {
     heard: Instant,
     /// A request is in flight.
     waits: bool,
-    /// The sender has been silent for long. The install waits for the next one, and delays no other.
+    /// The sender has been silent for long. The install waits for the next one, and delays no
+    /// other.
     pub(super) is_stalled: bool,
     rate: Rate,
 }

@@ -421,3 +421,28 @@ fn disk_report_that_arrives_after_its_node_has_died_is_forgotten() {
     assert!(!cluster.lane(first).peers.has_full_disk(dead));
     assert_eq!(cluster.lane(first).transfers.receiver(SHARD), None);
 }
+
+#[test]
+fn batches_are_stored_while_all_disks_are_slow() {
+    for (seed, millis) in [(1, 600), (2, 800), (3, 1_000), (4, 1_500)] {
+        let mut cluster = Cluster::new(seed, 3);
+        cluster.advance(3_000_000);
+        let slow = |node: &mut Node| node.slow_micros = millis * 1_000;
+        cluster.nodes.iter_mut().for_each(slow);
+        let mut before = 0;
+        for _ in 0..3 {
+            for round in 0..80 {
+                cluster.propose(round % 3);
+                cluster.advance(250_000);
+            }
+            let stored: usize = cluster.stored.values().map(BTreeSet::len).sum();
+            assert!(stored > before, "{millis} ms: {stored} after {before}");
+            before = stored;
+        }
+        cluster
+            .nodes
+            .iter_mut()
+            .for_each(|node| node.slow_micros = 0);
+        cluster.settle();
+    }
+}
