@@ -66,7 +66,8 @@ impl Messages for Service {
         }
         who.confirm().await?;
         let (caller, queue) = (caller(&who, &options.vhost), options.queue.clone());
-        let getter = Getter::open(&self.broker, &caller, queue, options.count).await?;
+        let mut getter = Getter::open(&self.broker, &caller, queue, options.count).await?;
+        getter.ignore_throttle();
         // The call has not succeeded yet. Its settlement or its failure gets a separate audit
         // record.
         audit::pass_over();

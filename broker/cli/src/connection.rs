@@ -122,18 +122,25 @@ async fn named(statistics: &mut Statistics, name: String) -> Result<[proto::Clie
 
 /// Prints one line per reason. It uses standard error, because scripts parse the table.
 fn note_blocked(connections: &[proto::ClientConnection]) {
-    let mut counts = BTreeMap::<&str, usize>::new();
+    let mut counts = BTreeMap::<(&str, &str), usize>::new();
     for connection in connections
         .iter()
         .filter(|it| !it.blocked_reason.is_empty())
     {
-        *counts.entry(&connection.blocked_reason).or_default() += 1;
+        let verb = if connection.state == "flow" {
+            "slowed"
+        } else {
+            "blocked"
+        };
+        *counts
+            .entry((&connection.blocked_reason, verb))
+            .or_default() += 1;
     }
-    for (reason, count) in counts {
+    for ((reason, verb), count) in counts {
         let reason = output::printable(reason);
         match count {
-            1 => eprintln!("note: 1 connection is blocked: {reason}"),
-            _ => eprintln!("note: {count} connections are blocked: {reason}"),
+            1 => eprintln!("note: 1 connection is {verb}: {reason}"),
+            _ => eprintln!("note: {count} connections are {verb}: {reason}"),
         }
     }
 }

@@ -164,6 +164,7 @@ impl Row for proto::QueueStatus {
                 queue.kind,
                 it.vhost.clone(),
                 match it.pending_dead_letters {
+                    0 if it.pause.is_some() => format!("{} (paused)", lossy(&queue.name)),
                     0 => lossy(&queue.name),
                     pending => format!("{} ({pending} pending dead letters)", lossy(&queue.name)),
                 },

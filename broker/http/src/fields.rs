@@ -100,6 +100,17 @@ impl Fields {
         Err(Error::bad_request(format!("[{}]", missing.join(","))))
     }
 
+    /// Refuses a body that has any other key.
+    pub(super) fn allow_only(&self, keys: &[&str]) -> Result<(), Error> {
+        match self.object.keys().find(|it| !keys.contains(&it.as_str())) {
+            Some(key) => Err(Error::bad_request(format!(
+                "unknown field '{key}'; the fields are {}",
+                keys.join(" and ")
+            ))),
+            None => Ok(()),
+        }
+    }
+
     pub(super) fn get(&self, key: &str) -> Option<&Value> {
         self.object.get(key).filter(|value| !value.is_null())
     }

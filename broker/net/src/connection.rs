@@ -245,9 +245,9 @@ impl<S: ClientSession> Connection<S> {
             return;
         };
         let now = self.broker.now();
-        let unread = self
-            .unread
-            .get_or_insert_with(|| Box::new(UnreadInput::new(now)));
+        let unread = self.unread.get_or_insert_with(|| {
+            Box::new(UnreadInput::new(Arc::clone(self.session.vhost_name()), now))
+        });
         if self.session.waits_for_rate() && !self.session.is_alarmed() {
             let before = self.leftover.len();
             unread.fetch(stream, &mut self.leftover);
@@ -256,11 +256,17 @@ impl<S: ClientSession> Connection<S> {
                 .record_received_bytes(self.leftover.len() - before);
             self.stalled = !self.leftover.is_empty();
         }
-        if unread.check_at <= now
-            && unread.is_gone(stream, self.session.silence_millis_max(), now)
-            && self.input_deadline.is_none()
-        {
-            self.extend_input_deadline();
+        if unread.check_at > now {
+            return;
+        }
+        let silence_millis = self.session.silence_millis_max();
+        if unread.is_gone(stream, silence_millis, now) {
+            if self.input_deadline.is_none() {
+                self.extend_input_deadline();
+            }
+        } else if silence_millis == 0 && !self.session.waits_for_rate() && self.is_end_awaited() {
+            // The end of the input cannot arrive while the socket's buffer is full.
+            self.session.probe_client(now);
         }
     }
 
@@ -469,7 +475,8 @@ impl<S: ClientSession> Connection<S> {
             true => LAST_INPUT_MILLIS,
             false => UNAWAITED_INPUT_MILLIS,
         };
-        if self.input_deadline.is_none() && self.unread.as_ref().is_some_and(|it| it.is_endless) {
+        if self.input_deadline.is_none() && self.unread.as_ref().is_some_and(|it| it.is_incomplete)
+        {
             warn_throttled!("a client has disconnected while a quota slowed it, and messages that \
                 it had not sent yet are lost", peer = %self.session.source().0.address);
         }

@@ -4,11 +4,13 @@
 //! rate slows has a further risk. If it exits, the next heartbeat makes its operating system
 //! discard all that it has not sent yet, so its input is fetched early.
 //!
-//! Invariant: all connections together fetch at most [`NODE_BYTES_MAX`] early.
+//! Invariant: all connections together fetch at most [`NODE_BYTES_MAX`] early, and those of one
+//! vhost at most [`VHOST_BYTES_MAX`].
 
+use std::collections::BTreeMap;
 use std::future::Future as _;
 use std::pin::{Pin, pin};
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -22,25 +24,44 @@ use crate::socket::Socket;
 const CHECK_MILLIS: u64 = 5_000;
 /// Linux buffers up to 4 MiB for a sender by default, and 6 MiB for a receiver.
 pub(crate) const BYTES_MAX: usize = 8 << 20;
-const NODE_BYTES_MAX: usize = 64 << 20;
+const VHOST_BYTES_MAX: usize = 32 << 20;
+const NODE_BYTES_MAX: usize = 128 << 20;
 const READ_BYTES: usize = 64 << 10;
 
-static NODE_BYTES: AtomicUsize = AtomicUsize::new(0);
+/// The bytes that the node's connections have fetched early, and have not consumed yet.
+struct Fetched {
+    total: usize,
+    by_vhost: BTreeMap<Arc<str>, usize>,
+}
+
+fn fetched() -> MutexGuard<'static, Fetched> {
+    static FETCHED: Mutex<Fetched> = Mutex::new(Fetched {
+        total: 0,
+        by_vhost: BTreeMap::new(),
+    });
+    FETCHED.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
 pub(crate) struct UnreadInput {
     pub(crate) check_at: Instant,
-    /// This connection's part of [`NODE_BYTES`].
+    vhost: Arc<str>,
+    /// This connection's part of [`Fetched`].
     fetched: usize,
-    /// The input has reached a limit, so the client is no short job and gains nothing from more.
-    pub(crate) is_endless: bool,
+    /// The input has reached [`BYTES_MAX`], so the client is no short job and gains nothing from
+    /// more.
+    is_endless: bool,
+    /// A limit has left input in the socket.
+    pub(crate) is_incomplete: bool,
 }
 
 impl UnreadInput {
-    pub(crate) fn new(now: Instant) -> Self {
+    pub(crate) fn new(vhost: Arc<str>, now: Instant) -> Self {
         Self {
             check_at: now.plus_millis(CHECK_MILLIS),
+            vhost,
             fetched: 0,
             is_endless: false,
+            is_incomplete: false,
         }
     }
 
@@ -62,19 +83,34 @@ impl UnreadInput {
 
     /// Appends the bytes that have arrived to the unconsumed `input`, as far as the limits allow.
     pub(crate) fn fetch(&mut self, stream: &mut Socket, input: &mut Vec<u8>) {
-        let free = NODE_BYTES_MAX.saturating_sub(NODE_BYTES.load(Relaxed));
         if !self.is_endless {
-            let limit = BYTES_MAX.min(input.len() + free);
+            let limit = BYTES_MAX.min(input.len() + self.free_bytes());
             read_arrived(stream, input, limit);
-            self.is_endless = input.len() >= limit;
+            self.is_incomplete = input.len() >= limit;
+            self.is_endless = input.len() >= BYTES_MAX;
         }
         self.count(input.len());
     }
 
+    fn free_bytes(&self) -> usize {
+        let all = fetched();
+        let own = all.by_vhost.get(&self.vhost).copied().unwrap_or(0);
+        let of_node = NODE_BYTES_MAX.saturating_sub(all.total);
+        of_node.min(VHOST_BYTES_MAX.saturating_sub(own))
+    }
+
     /// Updates the number of unconsumed bytes.
     fn count(&mut self, bytes: usize) {
-        NODE_BYTES.fetch_add(bytes, Relaxed);
-        NODE_BYTES.fetch_sub(std::mem::replace(&mut self.fetched, bytes), Relaxed);
+        let before = std::mem::replace(&mut self.fetched, bytes);
+        if before == bytes {
+            return;
+        }
+        let mut all = fetched();
+        all.total = all.total + bytes - before;
+        let own = all.by_vhost.remove(&self.vhost).unwrap_or(0) + bytes - before;
+        if own > 0 {
+            all.by_vhost.insert(Arc::clone(&self.vhost), own);
+        }
     }
 }
 
@@ -104,4 +140,20 @@ pub(crate) fn read_arrived(stream: &mut Socket, input: &mut Vec<u8>, limit: usiz
     // The task's budget would end the reads early.
     let reading = pin!(tokio::task::unconstrained(reading));
     _ = reading.poll(&mut Context::from_waker(Waker::noop()));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_vhost_cannot_use_the_space_of_another() {
+        let of = |vhost: &str| UnreadInput::new(vhost.into(), Instant(0));
+        let mut greedy = of("greedy");
+        greedy.count(VHOST_BYTES_MAX);
+        assert_eq!(of("greedy").free_bytes(), 0);
+        assert_eq!(of("other").free_bytes(), VHOST_BYTES_MAX);
+        drop(greedy);
+        assert_eq!(of("greedy").free_bytes(), VHOST_BYTES_MAX);
+    }
 }

@@ -254,6 +254,12 @@ pub async fn order_warning(
     row: Option<PolicyRow>,
 ) -> Option<String> {
     before.vhost(key.vhost)?.policies().ordering().next()?;
+    let definition = row.as_ref().map(|it| &it.definition);
+    let hint = match definition.map(|it| it.get("delivery-limit").is_some()) {
+        Some(true) => "; a classic queue skips a policy that has delivery-limit",
+        Some(false) => "; only one policy applies to a queue",
+        None => "",
+    };
     let change = PolicyChange::new(&before, key, row)?;
     let search = move || {
         let began = Instant::now();
@@ -271,10 +277,7 @@ pub async fn order_warning(
         0 => format!("queue '{first}' no longer delivers its"),
         _ => format!("queue '{first}' and {others} more no longer deliver their"),
     };
-    let text = format!(
-        "{queues} current groups in order; only one policy applies to a queue, and a classic queue \
-         skips a policy that has delivery-limit"
-    );
+    let text = format!("{queues} current groups in order{hint}");
     tracing::warn!(vhost = key.vhost, policy = key.name, "{text}");
     Some(text)
 }

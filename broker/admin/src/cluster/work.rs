@@ -13,6 +13,7 @@ use warren_cluster::task::spawn;
 use super::Answers;
 use crate::access::Administrator;
 use warren_api::admin_v1 as proto;
+use warren_runtime::cluster::maintenance::undrained_connections;
 use warren_runtime::cluster::progress::{Work, abort_reason, left};
 
 /// The interval between two progress reports.
@@ -49,7 +50,13 @@ async fn report_progress(
             let _ = sender.send(Err(Status::aborted(why))).await;
             return;
         }
-        let left = left(&node, &overview, work);
+        let mut left = left(&node, &overview, work);
+        if let (Work::Drain(id), true) = (work, left.is_done)
+            && let count @ 1.. = undrained_connections(&node, id).await
+        {
+            left.text = format!("node {id} waits for the workers of {count} connections");
+            left.is_done = false;
+        }
         total = left.count.max(total);
         let progress = proto::WorkProgress {
             done: total - left.count,

@@ -195,7 +195,12 @@ impl Session {
                 }
             }
             Outgoing::Cancelled { number } => self.queue_gone(number, cx),
-            Outgoing::Drained { .. } => {}
+            Outgoing::Drained { number, .. } => {
+                let channel = conn.endpoint.holders.get(number).map(|it| it.channel);
+                if let Some(open) = channel.and_then(|it| channels.open_mut(it)) {
+                    conn.end_recall(&mut open.consumers, number, cx);
+                }
+            }
             Outgoing::Ended { number } => {
                 let channel = self.conn.endpoint.holders.get(number).map(|it| it.channel);
                 if let Some(open) = channel.and_then(|it| self.channels.open_mut(it)) {

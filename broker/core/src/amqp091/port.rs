@@ -83,6 +83,7 @@ impl ClientSession for AmqpSession {
         fn note_paused_read(now: Instant);
         fn defers_end_of_input() -> bool;
         fn overdraw_rates_from(at: Instant);
+        fn probe_client(now: Instant);
         fn discard_input(input: &[u8]);
         fn take_login() -> Option<Box<LoginRequest>>;
         fn take_reply_consumers() -> Option<Vec<(u16, u64)>>;
@@ -93,6 +94,7 @@ impl ClientSession for AmqpSession {
         fn id() -> SessionId;
         fn info() -> SessionInfo;
         fn source() -> (LoginSource, Option<&Arc<str>>);
+        fn vhost_name() -> &Arc<str>;
         fn realm() -> Option<&Arc<str>>;
         fn heartbeats() -> (&'static [u8], &'static [u8]);
         fn timeout() -> Option<Instant>;

@@ -154,6 +154,11 @@ fn mark_unwritten_redelivered(session: &mut impl Handler) {
 
 fn handle_effect<H: Handler>(session: &mut H, effect: Effect, cx: &mut StepContext<'_, '_>) {
     let client = session.client_mut();
+    if let Effect::Reply { token, .. } = effect
+        && client.take_recall(token)
+    {
+        return;
+    }
     let holders = &client.endpoint.holders;
     match effect {
         Effect::Deliver {

@@ -35,6 +35,20 @@ impl<P> Client<P> {
         finish.is_some_and(|it| it.holders.binary_search(&holder).is_ok())
     }
 
+    /// Whether a get must find the queue empty, because the worker would otherwise never finish.
+    #[inline]
+    pub(crate) fn withholds(&self, queue: &[u8], cx: &StepContext<'_, '_>) -> bool {
+        let vhost = self
+            .finish
+            .as_ref()
+            .and_then(|_| cx.env.topology.vhost(self.endpoint.vhost_name()));
+        vhost.is_some_and(|vhost| {
+            vhost
+                .queue(queue)
+                .is_some_and(|it| vhost.has_ordered_groups(it))
+        })
+    }
+
     pub(super) fn begin_finish(
         &mut self,
         text: Arc<str>,

@@ -99,8 +99,7 @@ pub struct Client<P = ()> {
     event_state: Option<Box<EventState>>,
     pause: Option<Box<DeliveryPause>>,
     finish: Option<Box<finish::Finish>>,
-    /// When to look for deliveries that wait for a busy channel.
-    busy_check: Option<Instant>,
+    busy: Option<Box<busy_channels::BusyChannels>>,
     lookups: Option<Box<Lookups>>,
     read_ahead: Option<Box<ReadAhead>>,
     /// The bytes of all [`Outgoing::Reply`] entries, which no credit window limits.
@@ -144,7 +143,7 @@ impl Client {
             event_state: None,
             pause: None,
             finish: None,
-            busy_check: None,
+            busy: None,
             lookups: None,
             read_ahead: None,
             reply_bytes: 0,
@@ -174,7 +173,7 @@ impl Client {
             event_state: self.event_state,
             pause: self.pause,
             finish: self.finish,
-            busy_check: self.busy_check,
+            busy: self.busy,
             lookups: self.lookups,
             read_ahead: self.read_ahead,
             reply_bytes: self.reply_bytes,

@@ -74,6 +74,10 @@ pub trait ClientSession: Any + Send {
     /// become a debt instead of waiting for a rate.
     fn overdraw_rates_from(&mut self, at: Instant);
 
+    /// Sends a heartbeat, although the client has not asked for any. If it has closed its socket,
+    /// its operating system resets the connection.
+    fn probe_client(&mut self, now: Instant);
+
     /// Whether the next publish waits for a rate.
     fn waits_for_rate(&self) -> bool;
 
@@ -114,6 +118,8 @@ pub trait ClientSession: Any + Send {
 
     /// The client's protocol and address, and its user once the connection is open.
     fn source(&self) -> (LoginSource, Option<&Arc<str>>);
+
+    fn vhost_name(&self) -> &Arc<str>;
 
     /// The realm of an external user.
     fn realm(&self) -> Option<&Arc<str>>;
@@ -253,6 +259,12 @@ impl<H: Handler> ClientSession for H {
         self.client_mut().endpoint.overdraw_rates_from(at);
     }
 
+    fn probe_client(&mut self, now: Instant) {
+        if self.client().is_open() && self.client().outbox.is_empty() {
+            self.client_mut().send_heartbeat(H::HEARTBEAT, now);
+        }
+    }
+
     fn waits_for_rate(&self) -> bool {
         self.client().endpoint.waits_for_rate()
     }
@@ -321,6 +333,10 @@ impl<H: Handler> ClientSession for H {
         let client = self.client();
         let user = &client.endpoint.principal.user;
         (client.login_source(), self.is_admitted().then_some(user))
+    }
+
+    fn vhost_name(&self) -> &Arc<str> {
+        &self.client().endpoint.principal.vhost
     }
 
     fn realm(&self) -> Option<&Arc<str>> {

@@ -29,7 +29,7 @@ pub(super) fn next(session: &impl Handler) -> Option<Instant> {
                 own,
                 earliest(client.read_ahead_at(), client.delayed_until()),
             );
-            let own = earliest(own, earliest(client.finish_deadline(), client.busy_check));
+            let own = earliest(own, earliest(client.finish_deadline(), client.busy_check()));
             earliest(earliest(own, client.endpoint.timeout()), session.deadline())
         }
         Phase::Handshake(login) => Some(login.deadline),

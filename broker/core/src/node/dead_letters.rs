@@ -77,7 +77,7 @@ fn admits_copies(
     };
     let defaults = DefaultQuotas::default();
     let quotas = AppliedQuotas::find(vhost.name(), None, topology, &defaults, driver.meters());
-    let has_space = quotas.has_space(Tier::BesideBacklog);
+    let has_space = quotas.has_space(Tier::Copies);
     if has_space {
         quotas.charge_copies(dead.message.len() as u64, copies);
     }
@@ -218,7 +218,6 @@ impl<'a> DeadLetterBatches<'a> {
         input::Input::AwaitSpace {
             queue: dead.queue,
             message: dead.id,
-            route: Box::new(route),
         }
     }
 

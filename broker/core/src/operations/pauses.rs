@@ -88,7 +88,11 @@ pub fn resume(topology: &Topology, vhost: &str, queue: &[u8]) -> Result<Transact
 
 fn find<'a>(topology: &'a Topology, vhost: &str, name: &[u8]) -> Result<&'a Queue, Refusal> {
     let found = topology.vhost(vhost).and_then(|it| it.queue(name));
-    found.filter(|it| !it.is_own()).ok_or_else(|| {
+    if found.is_some_and(Queue::is_own) {
+        let text = "Warren's internal queues cannot be paused".to_owned();
+        return Err(Refusal::Invalid(text));
+    }
+    found.ok_or_else(|| {
         let name = String::from_utf8_lossy(name);
         Refusal::NotFound(format!("no queue '{name}' in vhost '{vhost}'"))
     })

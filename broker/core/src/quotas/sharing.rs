@@ -177,13 +177,17 @@ impl Sharing {
         }
         let parts = self.shards.values().filter_map(|it| it.get(vhost));
         storage.set_backlogs(parts.clone().flat_map(|it| it.backlogs.iter().copied()));
+        let unrouted = parts
+            .clone()
+            .map(|it| it.unrouted)
+            .fold(0, u64::saturating_add);
         let stored = parts.fold(0_u64, |sum, it| sum.saturating_add(it.bytes));
         let limit = storage.limit.load(Relaxed);
         let nodes = self.peers.len() as u64 + 1;
         let is_complete = (1..=self.shard_count).all(|it| self.shards.contains_key(&ShardId(it)));
         let least = limit.div_ceil(LAST_PARTS);
         for (tier, ceiling) in Tier::ALL.into_iter().zip(&storage.ceilings) {
-            let space = match tier.limit(limit).saturating_sub(stored) {
+            let space = match tier.limit(limit, unrouted).saturating_sub(stored) {
                 0 => None,
                 // A shard that no leader has reported yet may have the rest.
                 _ if !is_complete => Some(least),

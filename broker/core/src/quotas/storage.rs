@@ -19,21 +19,32 @@ pub(super) const BACKLOGS_MAX: usize = 16;
 pub enum Tier {
     #[default]
     Ordinary,
-    /// The vhost has a backlog, and the message goes to other queues. The copies of a message that
-    /// is already stored have this tier too.
+    /// The vhost has a backlog, and the message goes to other queues.
     BesideBacklog,
+    /// The copies of a message that is already stored, and is routed later.
+    Copies,
     /// The publish precedes an acknowledgement or a deletion.
     FreesSpace,
 }
 
 impl Tier {
-    pub(super) const ALL: [Self; 3] = [Self::Ordinary, Self::BesideBacklog, Self::FreesSpace];
+    pub(super) const ALL: [Self; 4] = [
+        Self::Ordinary,
+        Self::BesideBacklog,
+        Self::Copies,
+        Self::FreesSpace,
+    ];
 
-    /// The stored bytes from which this tier's publishes wait.
-    pub(super) fn limit(self, quota: u64) -> u64 {
+    /// The stored bytes from which this tier's publishes wait. `unrouted` is the part that no
+    /// client can consume yet. Copies always get some space above it, because only they can reduce
+    /// it.
+    pub(super) fn limit(self, quota: u64, unrouted: u64) -> u64 {
         match self {
             Self::Ordinary => quota,
             Self::BesideBacklog => scaled(quota, 115, 100),
+            Self::Copies => {
+                scaled(quota, 115, 100).max(unrouted.saturating_add(quota.div_ceil(20)))
+            }
             Self::FreesSpace => scaled(quota, 120, 100),
         }
     }
@@ -64,7 +75,7 @@ impl Storage {
     /// The quota, if the tier's limit is reached.
     pub(super) fn reached_quota(&self, tier: Tier) -> Option<u64> {
         let quota = self.limit.load(Relaxed);
-        (quota != 0 && self.stored.load(Relaxed) >= tier.limit(quota)).then_some(quota)
+        (quota != 0 && self.stored.load(Relaxed) >= tier.limit(quota, 0)).then_some(quota)
     }
 
     pub(super) fn backlogs(&self) -> impl Iterator<Item = QueueId> {

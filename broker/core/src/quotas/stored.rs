@@ -9,7 +9,7 @@ use warren_cluster_core::ids::ShardId;
 
 use super::storage::{BACKLOG_PARTS, BACKLOGS_MAX};
 use crate::ids::QueueId;
-use crate::shard::stored::{Cursor, Measured};
+use crate::shard::stored::{Cursor, Measured, Size};
 
 pub type ByVhost = BTreeMap<Arc<str>, Stored>;
 
@@ -17,34 +17,38 @@ pub type ByVhost = BTreeMap<Arc<str>, Stored>;
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Stored {
     pub bytes: u64,
+    /// The part that is delayed, held or dead, and has yet to reach its queues.
+    pub unrouted: u64,
     /// The queues that hold much of the vhost's limit.
     pub backlogs: Vec<QueueId>,
 }
 
 #[derive(Debug, Default)]
 struct OfShard {
-    slots: BTreeMap<u32, (Arc<str>, u64)>,
+    slots: BTreeMap<u32, (Arc<str>, Size)>,
     backlogs: BTreeMap<u32, QueueId>,
     sums: ByVhost,
 }
 
 impl OfShard {
-    fn add(&mut self, (slot, queue, bytes): (u32, QueueId, u64), (vhost, limit): (Arc<str>, u64)) {
+    fn add(&mut self, (slot, queue, size): (u32, QueueId, Size), (vhost, limit): (Arc<str>, u64)) {
         let sum = self.sums.entry(Arc::clone(&vhost)).or_default();
-        sum.bytes += bytes;
-        if bytes >= limit / BACKLOG_PARTS && sum.backlogs.len() < BACKLOGS_MAX {
+        sum.bytes += size.bytes;
+        sum.unrouted += size.unrouted;
+        if size.bytes >= limit / BACKLOG_PARTS && sum.backlogs.len() < BACKLOGS_MAX {
             let at = sum.backlogs.partition_point(|it| *it < queue);
             sum.backlogs.insert(at, queue);
             self.backlogs.insert(slot, queue);
         }
-        self.slots.insert(slot, (vhost, bytes));
+        self.slots.insert(slot, (vhost, size));
     }
 
     fn remove(&mut self, slot: u32) {
-        if let Some((vhost, bytes)) = self.slots.remove(&slot)
+        if let Some((vhost, size)) = self.slots.remove(&slot)
             && let Some(sum) = self.sums.get_mut(&vhost)
         {
-            sum.bytes -= bytes;
+            sum.bytes -= size.bytes;
+            sum.unrouted -= size.unrouted;
             if let Some(queue) = self.backlogs.remove(&slot) {
                 sum.backlogs.retain(|it| *it != queue);
             }
@@ -73,12 +77,12 @@ impl StoredBytes {
             while let Some((&slot, _)) = known.slots.range(measured.slots..).next() {
                 known.remove(slot);
             }
-            for (slot, queue, bytes) in measured.queues {
+            for (slot, queue, size) in measured.queues {
                 known.remove(slot);
-                if bytes > 0
+                if size.bytes > 0
                     && let Some(owner) = owner(queue)
                 {
-                    known.add((slot, queue, bytes), owner);
+                    known.add((slot, queue, size), owner);
                 }
             }
             next = measured.next;

@@ -69,7 +69,7 @@ impl Cluster {
                         "/".into(),
                         Stored {
                             bytes: it,
-                            backlogs: Vec::new(),
+                            ..Stored::default()
                         },
                     )]),
                 )

@@ -319,8 +319,6 @@ pub enum Input {
     AwaitSpace {
         queue: QueueId,
         message: MessageId,
-        /// The [`Self::Route`], for a queue that is being deleted and cannot wait.
-        route: Box<Self>,
     },
     /// Reads the timestamps of the oldest messages, for statistics. It never leaves the node.
     ReadHeads(Vec<QueueId>),

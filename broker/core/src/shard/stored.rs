@@ -31,10 +31,17 @@ impl Cursor {
     }
 }
 
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Size {
+    pub(crate) bytes: u64,
+    /// The part that the shard has yet to route to other queues.
+    pub(crate) unrouted: u64,
+}
+
 #[derive(Debug)]
 pub struct Measured {
     /// The slot, id and stored bytes of each queue. A free slot has 0 bytes.
-    pub(crate) queues: Vec<(u32, QueueId, u64)>,
+    pub(crate) queues: Vec<(u32, QueueId, Size)>,
     /// The slots from this number on are free.
     pub(crate) slots: u32,
     pub(crate) next: Option<Cursor>,
@@ -58,8 +65,8 @@ impl Shard {
             measured
                 .queues
                 .extend(slots.map(|at| match self.slots.at(at) {
-                    Some(slot) => (at, slot.queue.id, stored_bytes(&slot.queue)),
-                    None => (at, QueueId(0), 0),
+                    Some(slot) => (at, slot.queue.id, measure_queue(&slot.queue)),
+                    None => (at, QueueId(0), Size::default()),
                 }));
             cursor.chunk += 1;
         }
@@ -68,10 +75,16 @@ impl Shard {
     }
 }
 
-fn stored_bytes(queue: &Queue) -> u64 {
+fn measure_queue(queue: &Queue) -> Size {
     let sum = |it: &Blocks<MessageRef>| it.bytes() + it.len() * MESSAGE_OVERHEAD_BYTES;
     let dead = queue.dead().map_or(0, |it| sum(&it.messages));
     let stream = queue.stream().map_or(0, |it| it.bytes);
     let annotations = queue.annotation_table().map_or(0, |it| it.bytes() as u64);
-    sum(&queue.messages) + dead + stream + annotations
+    let bytes = sum(&queue.messages) + dead + stream + annotations;
+    let unrouted = if queue.forwards_messages() {
+        bytes
+    } else {
+        dead
+    };
+    Size { bytes, unrouted }
 }

@@ -49,6 +49,8 @@ pub(super) fn routes() -> Vec<Route> {
 
 async fn pause(call: Call) -> Answer {
     let (vhost, fields) = (call.vhost()?, call.fields().await?);
+    // A misspelled duration would make the pause endless.
+    fields.allow_only(&["seconds", "reason"])?;
     let negative = |it| Error::bad_request(format!("the pause's duration of {it} s is negative"));
     let seconds = fields.integer("seconds")?;
     let seconds = seconds.map(|it| u64::try_from(it).map_err(|_| negative(it)));

@@ -8,7 +8,7 @@ pub const THROTTLES_SINCE: u32 = 6;
 
 /// This text completes the error "… is not a valid".
 pub(super) const RATES: &str =
-    "max-delivery-rate (messages per second, or a text such as 5/min or 30/h; at least 1/h)";
+    "max-delivery-rate (messages per second, or a text with /s, /min or /h; at least 1/h)";
 
 const SECOND_NANOS: f64 = 1e9;
 /// A new leader waits for one interval, so a slower queue could starve during maintenance.

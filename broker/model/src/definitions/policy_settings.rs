@@ -538,8 +538,8 @@ group-by=1: 1 is not a valid group source (routing-key, group-id or "#,
         r#"header:NAME, with a name of 1 to 200 bytes)
 group-mode=1: 1 is not a valid group mode (ordered, fair or ordered-fair)
 group-batch-size=0: 0 is not a valid group batch size (1 to 65535)
-max-delivery-rate=0: 0 is not a valid max-delivery-rate (messages per second, or a text such as "#,
-        r#"5/min or 30/h; at least 1/h)
+max-delivery-rate=0: 0 is not a valid max-delivery-rate (messages per second, or a text with "#,
+        r#"/s, /min or /h; at least 1/h)
 max-age=-1: -1 is not a valid max age
 read-replicas=-1: -1 is not a valid number of read replicas (use 0 to 1000, or per-zone)
 stream-max-segment-size-bytes=-1: -1 is not a valid segment size

@@ -291,6 +291,7 @@ pub async fn start(
     broker.set_cluster(Arc::clone(&cluster));
     statistics::start(broker, &cluster);
     quotas::start(broker, &cluster);
+    warren_runtime::cluster::maintenance::serve(broker, &cluster);
     warren_runtime::broker::health::start(broker, &cluster);
     await_definitions(config, &cluster).await?;
     match cluster.create_admin(&config.data_dir).await {

@@ -49,6 +49,7 @@ pub(super) fn changes(
     transaction: &Transaction,
 ) -> Vec<RowChange> {
     let mut changes: Vec<RowChange> = Vec::new();
+    let pauses = matches!(transaction.writes.last(), Some(Write::Put { row, .. }) if is_pause(row));
     for write in &transaction.writes {
         let (row, after) = match write {
             Write::Put { row, value } => (row, Some(value.clone())),
@@ -68,6 +69,8 @@ pub(super) fn changes(
             | kind::LINK_STATE
             | kind::PENDING_REPLAY => continue,
             kind::PARAMETER if is_of_cluster(row) => continue,
+            // A new pause removes the rows of those that have ended, which is not the user's act.
+            kind::PARAMETER if pauses && after.is_none() => continue,
             _ if who.is_administrator && !is_object(row) => Trail::Administration,
             _ if !who.is_administrator && is_transient(topology, row, after.as_deref()) => {
                 Trail::Transient
@@ -83,6 +86,11 @@ pub(super) fn changes(
     }
     changes.retain(|change| change.before != change.after);
     changes
+}
+
+fn is_pause(row: &RowKey) -> bool {
+    row.kind == kind::PARAMETER
+        && ParameterKey::decode(&row.key).is_ok_and(|it| Pause::queue_of(it).is_some())
 }
 
 fn is_object(row: &RowKey) -> bool {
@@ -360,9 +368,16 @@ impl RowChange {
             let row = self.after.as_ref().or(self.before.as_ref());
             let row = row.map(|it| ParameterRow::decode(it)).transpose()?;
             let pause = row.as_ref().and_then(Pause::of_row).unwrap_or_default();
-            describe("queue-pause")?
-                .vhost(&pause.vhost)
-                .name(&pause.queue)
+            let mut event = self.begin("queue-pause");
+            if self.after.is_some() {
+                let millis = pause.until_ms.map(|it| it.saturating_sub(pause.since_ms));
+                let duration =
+                    millis.map_or_else(|| "unlimited".into(), |it| format!("{} s", it / 1000));
+                event = event
+                    .with("duration", duration)
+                    .with("reason", pause.reason);
+            }
+            event.vhost(&pause.vhost).name(&pause.queue)
         } else if key == Mute::key(key.name) {
             describe("mute")?.name(key.name)
         } else if let Some((kind, selector)) = Selector::of_key(key) {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 
 use warren_config::protocols::OptionalProtocol;
 
@@ -22,6 +22,9 @@ pub struct Admission {
     draining: AtomicBool,
     /// Like `draining`, for the only node of a cluster. The cluster's rows do not record it.
     suspended: AtomicBool,
+    /// The reason of the last close of all clients. Each session keeps a reference until it has
+    /// begun to close.
+    pub(super) closing: Mutex<Option<Weak<str>>>,
     /// The protocols that an operator has disabled while the node runs.
     pub(super) disabled: Mutex<BTreeSet<OptionalProtocol>>,
     /// The maximum number of concurrent clients.

@@ -113,8 +113,18 @@ impl Broker {
 
     fn close_all(&self, text: &str, millis_max: u64) {
         let millis = millis_max.min(self.config.channels.worker_finish_seconds * 1000);
-        let text = text.into();
+        let text = Arc::from(text);
+        *lock(&self.admission.closing) = Some(Arc::downgrade(&text));
         self.sessions.put_all(&Event::Finish { text, millis });
+    }
+
+    /// The number of connections that a drain has yet to close.
+    pub(crate) fn undrained_sessions(&self) -> usize {
+        if self.admission.refusal().is_none() {
+            return self.sessions.count();
+        }
+        let closing = lock(&self.admission.closing);
+        closing.as_ref().map_or(0, std::sync::Weak::strong_count)
     }
 
     /// Enters or leaves maintenance mode, in which clients must use other nodes.

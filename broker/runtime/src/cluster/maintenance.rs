@@ -21,6 +21,7 @@ use warren_cluster_core::rows::{Committed, Precondition, RowKey, Transaction, Wr
 use crate::audit::{Event, Principal, describe};
 use crate::broker::Broker;
 
+const UNDRAINED: &str = "maintenance/undrained";
 const RETRY_PERIOD: Duration = Duration::from_secs(1);
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -34,6 +35,25 @@ pub(super) enum Change {
     Resume,
     /// Ends only a drain that has the marker.
     ResumeAfterRestart,
+}
+
+/// Begins to answer the queries of [`undrained_connections`].
+pub fn serve(broker: &Arc<Broker>, cluster: &Cluster) {
+    let broker = Arc::downgrade(broker);
+    cluster.answer(UNDRAINED, move |_| {
+        let count = broker.upgrade().map_or(0, |it| it.undrained_sessions()) as u64;
+        std::future::ready(Ok(count.to_le_bytes().to_vec().into()))
+    });
+}
+
+/// The connections that a draining node has yet to close, because their workers are finishing. A
+/// node that is down or has an earlier version waits for none.
+pub async fn undrained_connections(cluster: &Cluster, node: NodeId) -> u64 {
+    let response = cluster
+        .query_node(node, UNDRAINED, bytes::Bytes::new())
+        .await;
+    let bytes = response.ok().and_then(|it| it[..].try_into().ok());
+    bytes.map_or(0, u64::from_le_bytes)
 }
 
 /// Drains this node until it restarts or is resumed. Returns whether its leaderships will move.

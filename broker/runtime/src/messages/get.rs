@@ -70,7 +70,7 @@ pub struct FetchedMessage {
 
 /// Takes messages out of a queue. Unsettled messages are requeued when it is dropped.
 pub struct Getter {
-    pub(super) driver: Driver,
+    driver: Driver,
     queue: ShortString,
     /// The number of messages that it may still get.
     left: u64,
@@ -85,6 +85,11 @@ impl Getter {
     /// get them meanwhile.
     pub const COUNT_MAX: u64 = 50_000;
     pub const HOLD_MAX: Duration = Duration::from_secs(120);
+
+    /// Lets an operator get messages although the queue is paused or has a delivery rate.
+    pub fn ignore_throttle(&mut self) {
+        self.driver.session.begin_transfer();
+    }
 
     /// Gets at most `count` messages, and no more than are ready at the first get.
     pub fn open<'a>(

@@ -61,7 +61,7 @@ impl Transfer {
             let mut source = Getter::open(broker, caller, queue, count).await?;
             let mut publisher =
                 Publisher::open(broker, caller, matches!(target, Target::Queue(_)))?;
-            source.driver.session.begin_transfer();
+            source.ignore_throttle();
             publisher.driver.session.begin_transfer();
             Ok(Self {
                 broker: Arc::clone(broker),

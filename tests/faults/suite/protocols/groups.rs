@@ -230,7 +230,7 @@ pub(super) fn protocols_obey_pauses_and_delivery_rates(
     site.api.must(
         400,
         "PUT /api/queues/%2F/paused-Stomp/pause",
-        r#"{"seconds":-1}"#,
+        r#"{"for":"1h"}"#,
     )?;
     site.api.must(
         204,

@@ -9,7 +9,9 @@ pub(super) mod deliver;
 pub(super) mod direct_reply;
 mod revocation;
 
-use warren_protocol::methods::{BasicCancel, BasicConsume, BasicConsumeOk, BasicGet};
+use warren_protocol::methods::{
+    BasicCancel, BasicConsume, BasicConsumeOk, BasicGet, BasicGetEmpty,
+};
 use warren_protocol::{ReplyCode, ShortStr, ShortString};
 
 use super::channel::{Channel, Wait};
@@ -270,6 +272,11 @@ impl Channel {
         cx: &mut StepContext<'_, '_>,
     ) -> Result<(), Fault> {
         let name = short(self.queue_name(get.queue.as_bytes())?);
+        if conn.withholds(name.as_bytes(), cx) {
+            conn.endpoint.readable_queue(cx, name.as_bytes())?;
+            BasicGetEmpty.encode_frame(self.number, conn.out());
+            return Ok(());
+        }
         let get = self
             .consumers
             .get(name, get.no_ack, &mut conn.endpoint, cx)?;

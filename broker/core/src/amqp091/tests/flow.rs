@@ -403,7 +403,7 @@ fn idle_session_uses_little_memory() {
     let ms = trim_at.micros_since(world.now).div_ceil(1000);
     world.wait_ms(ms);
     assert_eq!(world.session(client).timeout(), None);
-    assert!(size_of::<Session>() < 1_160, "{}", size_of::<Session>());
+    assert!(size_of::<Session>() <= 1_136, "{}", size_of::<Session>());
     let channel = size_of::<crate::amqp091::channel::Channel>();
     assert!(channel < 400, "{channel}");
 }

@@ -175,8 +175,7 @@ fn global_prefetch_holds_back_a_no_ack_consumer_and_loses_nothing() {
             true => world.disconnect(client),
             false => cancel(&mut world, client, "auto"),
         }
-        let expected = if disconnects { "e!" } else { "e" };
-        assert_eq!(drain(&mut world, other, "q2", true), expected);
+        assert_eq!(drain(&mut world, other, "q2", true), "e!");
     }
 }
 

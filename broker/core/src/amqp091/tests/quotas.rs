@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use warren_cluster_core::ids::ShardId;
-use warren_protocol::methods::{BasicAck, QueueDeclare};
+use warren_protocol::methods::{BasicAck, QueueDeclare, QueueDelete};
 use warren_protocol::{FieldTable, Properties, Table};
 
 use super::consumers::{basic_get, consume};
@@ -222,6 +222,11 @@ fn full_vhost_has_limited_space_for_other_queues_and_for_workers() {
 
 #[test]
 fn delayed_copies_wait_for_space_and_are_not_lost() {
+    [30, 120].into_iter().for_each(route_delayed_copies);
+}
+
+/// The delayed messages have this percentage of the limit, and each goes to ten queues.
+fn route_delayed_copies(percent: u64) {
     let mut world = World::new();
     let mut periods = Periods::start(&mut world, Quota::StoredBytes, Some(20_000));
     let client = world.connect();
@@ -241,13 +246,16 @@ fn delayed_copies_wait_for_space_and_are_not_lost() {
         exchange_types::publish(&mut world, client, "", &headers, None);
         periods.measure(&world);
     }
+    let limit = periods.stored_bytes() * 100 / percent;
+    set(&mut world, Quota::StoredBytes, Some(limit));
+    periods.measure(&world);
     world.wait_ms(60_000);
     let mut arrived = 0;
-    for _ in 0..20 {
+    for _ in 0..50 {
         for _ in 0..10 {
             periods.measure(&world);
             assert!(
-                periods.stored_bytes() < 25_000,
+                periods.stored_bytes() < limit * 150 / 100,
                 "{}",
                 periods.stored_bytes()
             );
@@ -259,6 +267,41 @@ fn delayed_copies_wait_for_space_and_are_not_lost() {
         }
     }
     assert_eq!(arrived, 500);
+}
+
+#[test]
+fn deletion_discards_the_dead_letters_for_whose_copies_the_vhost_has_no_space() {
+    let arguments = FieldTable::new()
+        .with("x-dead-letter-exchange", "amq.fanout")
+        .with("x-message-ttl", 60_000);
+    let (mut world, _) = super::dead_letters::world(&[("source", arguments)]);
+    for name in (0..20).map(|it| format!("copy{it}")) {
+        world.queue(&name, 1);
+        world.bind("amq.fanout", &name, "");
+    }
+    let mut periods = Periods::start(&mut world, Quota::StoredBytes, Some(20_000));
+    let [publisher, client] = [(); 2].map(|()| world.connect());
+    fill(&mut world, &mut periods, publisher, "source");
+    world.disconnect(publisher);
+    world.wait_ms(60_000);
+    let delete = QueueDelete {
+        queue: short("source"),
+        if_unused: false,
+        if_empty: false,
+        nowait: false,
+    };
+    world.send(client, 1, delete);
+    assert!(
+        wait(&mut world, client, 1000)
+            .concat()
+            .contains("delete-ok")
+    );
+    periods.measure(&world);
+    assert!(
+        periods.stored_bytes() < 26_000,
+        "{}",
+        periods.stored_bytes()
+    );
 }
 
 #[test]

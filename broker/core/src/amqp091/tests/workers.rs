@@ -3,7 +3,7 @@
 use warren_protocol::FieldTable;
 use warren_protocol::methods::{BasicAck, BasicQos};
 
-use super::consumers::consume;
+use super::consumers::{basic_get, consume};
 use super::dead_letters::world;
 use super::delivery_order::{delivered, publish, quorum};
 use super::redelivery::requeue_delivery;
@@ -14,6 +14,16 @@ use crate::operations::{Refusal, pauses};
 
 fn ordered() -> FieldTable {
     quorum().with("x-group-by", "routing-key")
+}
+
+fn upgraded_world() -> World {
+    let mut world = World::new();
+    world.topology.set_cluster_version(THROTTLES_SINCE);
+    // A shard learns the version together with the options of a queue.
+    for shard in 1..=2 {
+        world.queue(&format!("new{shard}"), shard);
+    }
+    world
 }
 
 fn ack(world: &mut World, client: usize, delivery_tag: u64) {
@@ -59,6 +69,14 @@ fn drain_waits_for_the_acknowledgement_of_an_ordered_message_and_delivers_no_oth
 }
 
 #[test]
+fn drained_worker_gets_no_further_message_of_an_ordered_queue() {
+    let (mut world, worker) = drained_worker(quorum().with("x-group-by", "group-id"));
+    publish(&mut world, worker, "q", "b");
+    world.send(worker, 1, basic_get("q", false));
+    assert!(world.said(worker).concat().contains("basic.get-empty"));
+}
+
+#[test]
 fn drain_closes_a_slow_worker_at_its_deadline_and_other_consumers_at_once() {
     let (mut world, worker) = drained_worker(ordered());
     world.wait_ms(20_000);
@@ -80,7 +98,7 @@ fn nack_reaches_the_explicit_delivery_limit_of_an_ordered_queue() {
 
 #[test]
 fn busy_channel_leaves_the_messages_of_its_other_queue_to_an_idle_worker() {
-    let mut world = World::new();
+    let mut world = upgraded_world();
     let [busy, idle] = [(); 2].map(|()| world.connect());
     let qos = BasicQos {
         prefetch_size: 0,
@@ -100,6 +118,31 @@ fn busy_channel_leaves_the_messages_of_its_other_queue_to_an_idle_worker() {
     ack(&mut world, busy, 1);
     world.disconnect(idle);
     assert_eq!(delivered(&mut world, &[busy]), ["0:a!"]);
+}
+
+#[test]
+fn busy_channel_keeps_the_order_of_messages_that_arrive_during_its_recall() {
+    let mut world = upgraded_world();
+    let [busy, publisher] = [(); 2].map(|()| world.connect());
+    let qos = BasicQos {
+        prefetch_size: 0,
+        prefetch_count: 2,
+        global: true,
+    };
+    world.send(busy, 1, qos);
+    for queue in ["q1", "q2"] {
+        world.send(busy, 1, consume(queue, queue, false));
+    }
+    publish(&mut world, publisher, "q1", "x y");
+    publish(&mut world, publisher, "q2", "a");
+    world.wait_ms(250);
+    world.hold = true;
+    publish(&mut world, publisher, "q2", "b");
+    world.wait_ms(250);
+    world.release();
+    (1..=2).for_each(|tag| ack(&mut world, busy, tag));
+    let expected = ["0:x", "0:y", "0:a", "0:b"];
+    assert_eq!(delivered(&mut world, &[busy]), expected);
 }
 
 fn request(queue: &str) -> pauses::Request<'_> {

@@ -196,6 +196,20 @@ impl Consumers {
         u32::from(self.shared_prefetch).saturating_sub(out)
     }
 
+    /// Grants credit to a consumer that has none, as soon as its channel can take a message.
+    pub(crate) fn renew_credit(
+        &mut self,
+        number: u32,
+        endpoint: &mut Endpoint,
+        cx: &mut StepContext<'_, '_>,
+    ) {
+        if self.capacity(endpoint) == 0 {
+            endpoint.holders.await_credit(self.channel, number);
+        } else if endpoint.holders.is_active(number) {
+            endpoint.give_credit(number, self.shared_prefetch, 0, cx);
+        }
+    }
+
     /// Grants credit to all consumers if the shared limit has changed, and otherwise to the
     /// consumers that have settled messages. It must be called after each change of the limit.
     pub(crate) fn grant_credit(&mut self, endpoint: &mut Endpoint, cx: &mut StepContext<'_, '_>) {
@@ -230,7 +244,7 @@ impl Endpoint {
         let Some(holding) = self
             .holders
             .get_mut(number)
-            .filter(|it| !it.has_link_credit)
+            .filter(|it| !it.has_link_credit && !it.is_recalled)
         else {
             return;
         };

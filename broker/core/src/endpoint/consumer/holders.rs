@@ -30,6 +30,8 @@ pub(crate) struct HolderState {
     pub(crate) acks_on_write: bool,
     /// The protocol grants the credit itself.
     pub(crate) has_link_credit: bool,
+    /// The consumer's credit is being recalled from the shard, so it gets none.
+    pub(crate) is_recalled: bool,
     pub(crate) exclusive: bool,
     /// The holder is a consumer whose cancellation has not started.
     pub(super) is_active: bool,
@@ -262,7 +264,7 @@ impl HolderTable {
     }
 
     /// Gives the consumer new credit when its channel next settles a message.
-    pub(crate) fn await_credit(&mut self, channel: u16, number: u32) {
+    pub(super) fn await_credit(&mut self, channel: u16, number: u32) {
         self.shared(channel).settled.insert(number);
     }
 

@@ -130,6 +130,7 @@ impl Consumers {
             acks_on_write: settings.auto_ack
                 && (settings.has_link_credit || self.shared_prefetch != 0 && !queue.counts),
             has_link_credit: settings.has_link_credit,
+            is_recalled: false,
             exclusive: settings.exclusive,
             is_active: !settings.tag.as_bytes().is_empty(),
             is_changed: false,

@@ -28,6 +28,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use warren_cluster_core::ids::{Instant, ShardId};
 use warren_cluster_core::machine::Context;
 
+use self::routing::Lost;
 use super::command::Target;
 use super::dead_letter::pending::{Runs, Unrouted, Urgency};
 use super::dead_letter::unroutable::Unroutable;
@@ -342,7 +343,13 @@ impl Forwarding {
                 ref head,
                 ref to,
                 dropped,
-            } => self.handle_route((queue, message), (head, to), dropped, source, context),
+            } => self.handle_route(
+                (queue, message),
+                (head, to),
+                Lost::Copies(dropped),
+                source,
+                context,
+            ),
             Input::PostponeRouting {
                 queue,
                 message,
@@ -351,10 +358,17 @@ impl Forwarding {
                 self.paused_until = Some(now.plus_millis(millis));
                 self.cancel_routing(|_| true);
             }
-            Input::AwaitSpace {
-                queue, ref route, ..
-            } if self.deleting.contains(&queue) => self.handle(route, source, context),
-            Input::AwaitSpace { queue, message, .. } => {
+            // A deletion cannot wait, and must not take the vhost far above its quota.
+            Input::AwaitSpace { queue, message } if self.deleting.contains(&queue) => {
+                self.handle_route(
+                    (queue, message),
+                    (&[], &[]),
+                    Lost::ToDeletion,
+                    source,
+                    context,
+                );
+            }
+            Input::AwaitSpace { queue, message } => {
                 self.await_space((queue, message), source, now);
             }
             Input::LookUp {

@@ -42,6 +42,24 @@ const DEATH_BYTES: u64 = 256;
 type Open = [bool; Urgency::COUNT];
 /// A dead message's new exchange, key and properties, and its destination queues.
 type Route<'a> = (&'a [u8], &'a [(Target, Vec<QueueId>)]);
+
+/// The part of a dead message that its route leaves out.
+#[derive(Clone, Copy)]
+pub(super) enum Lost {
+    Copies(u32),
+    /// The whole message, because its queue is deleted while it waits for space.
+    ToDeletion,
+}
+
+impl Lost {
+    fn count(self, queue: &Queue, is_unroutable: bool, counters: &mut Counters) {
+        match self {
+            Self::Copies(0) if !is_unroutable => {}
+            Self::Copies(dropped) => count_lost_copies(queue, dropped, counters),
+            Self::ToDeletion => counters.count_discards(queue.id, Discard::QueueDeleted, 1),
+        }
+    }
+}
 /// The dead-letter targets of the previous message, with the queue and the band that select them.
 type KnownTargets = Option<((QueueId, u8), Arc<[DeadLetterTarget]>)>;
 
@@ -253,7 +271,7 @@ impl Forwarding {
         &mut self,
         (queue, message): (QueueId, MessageId),
         (head, to): Route<'_>,
-        dropped: u32,
+        lost: Lost,
         source: &mut Source<'_>,
         context: &mut Context<'_, Effect>,
     ) {
@@ -294,9 +312,7 @@ impl Forwarding {
             sender.parked.push(Urgency::Dead, queue, (id, id));
             return;
         }
-        if to.is_empty() || dropped > 0 {
-            count_lost_copies(&slot.queue, dropped, source.counters);
-        }
+        lost.count(&slot.queue, to.is_empty(), source.counters);
         let bytes = to
             .iter()
             .map(|(_, queues)| head.len() + size_of_val(&**queues));

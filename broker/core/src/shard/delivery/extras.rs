@@ -77,6 +77,9 @@ pub(super) struct Extras {
     pub(super) gets: VecDeque<Get>,
     /// The slot of the latest delivery under a delivery rate, in nanoseconds.
     pub(super) last_slot: Option<u64>,
+    pub(super) was_last_slot_a_get: bool,
+    /// The end of the queue's pause, once it has passed.
+    pub(super) ended_pause: Option<Time>,
     /// When to serve the queue again, until the leader's timers have taken it.
     pub(super) serve_at: Option<Instant>,
     pub(super) missed_drain: MissedDrain,
@@ -116,6 +119,8 @@ impl Empty for Extras {
         activating: None,
         gets: VecDeque::new(),
         last_slot: None,
+        was_last_slot_a_get: false,
+        ended_pause: None,
         serve_at: None,
         missed_drain: MissedDrain::NONE,
         purges: VecDeque::new(),
@@ -219,6 +224,8 @@ impl Extras {
             activating: None,
             gets,
             last_slot: None,
+            was_last_slot_a_get: _,
+            ended_pause: None,
             serve_at: None,
             missed_drain,
             purges,

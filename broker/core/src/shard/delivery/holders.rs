@@ -5,6 +5,8 @@
 //! - A holder's `held` is the number of checked-out messages that refer to its slot.
 //! - A holder that is not consuming, holding messages or waiting has no slot.
 
+mod isolation;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use warren_cluster_core::broken;
@@ -41,7 +43,7 @@ pub(crate) struct Consumer {
     /// was larger than the remaining window.
     window_bytes: i64,
     in_ring: bool,
-    /// The consumer gets no further message until it has none.
+    /// The consumer gets no further message until its session has none.
     is_isolated: bool,
     /// The consumer is parked in the shard's backlog, and gets no messages.
     parked: Option<Parked>,
@@ -101,6 +103,8 @@ pub(super) struct HolderExtras {
     arrivals: u64,
     /// The number of holders with their own timeout.
     timed: u32,
+    /// A consumer may be isolated.
+    has_isolated: bool,
     /// The slots of the consumers whose drains are unanswered.
     pub(super) drains: Vec<(u32, Holder, Token)>,
 }
@@ -112,6 +116,7 @@ impl Empty for HolderExtras {
         active: None,
         arrivals: 0,
         timed: 0,
+        has_isolated: false,
         drains: Vec::new(),
     };
 }
@@ -478,8 +483,8 @@ impl Holders {
             return;
         };
         state.held -= count;
-        if let Some(consumer) = &mut state.consumer {
-            consumer.is_isolated &= state.held > 0;
+        if state.held == 0 && self.extras.has_isolated {
+            self.end_isolation(slot);
         }
         self.join_ring(slot);
     }
@@ -561,25 +566,6 @@ impl Holders {
             self.state(*it)
                 .is_some_and(|it| !others.contains(&it.holder))
         })
-    }
-
-    /// The first consumer with credit that has no unacknowledged message.
-    pub(super) fn first_without_messages(&self) -> Option<u32> {
-        let mut slots = self.rotation.iter().map(|it| it.1);
-        slots.find(|it| self.state(*it).is_some_and(|it| it.held == 0))
-    }
-
-    /// Gives the consumer no further message until it has settled its only one.
-    pub(super) fn isolate(&mut self, slot: u32) {
-        if let Some(state) = self.state_mut(slot).filter(|it| it.held > 0)
-            && let Some(consumer) = &mut state.consumer
-        {
-            consumer.is_isolated = true;
-            if std::mem::take(&mut consumer.in_ring) {
-                let priority = consumer.priority;
-                self.rotation.remove(priority, slot);
-            }
-        }
     }
 
     pub(super) fn is_in_ring(&self, slot: u32) -> bool {

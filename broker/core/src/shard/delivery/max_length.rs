@@ -112,7 +112,7 @@ impl Delivery {
         (messages, len): (u64, usize),
     ) -> (Length, u64) {
         let mut length = self.length(queue, limits);
-        if self.has_ordered_groups() || queue.is_throttled() {
+        if self.has_ordered_groups() || self.is_held_back(queue) {
             // A consumer cannot use its credit for a blocked group, or before the queue's rate.
             return (length, 0);
         }

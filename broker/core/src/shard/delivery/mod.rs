@@ -84,6 +84,9 @@ pub(crate) struct ServeContext {
     pub(crate) suspect: u64,
     /// Messages expire by its wall clock, which also stamps the entries.
     pub(crate) now: Now,
+    /// A message that no client has seen is marked as redelivered too. The MQTT sessions of cluster
+    /// version 5 would otherwise return a message endlessly if it seems expired.
+    pub(crate) marks_unseen: bool,
 }
 
 /// The backlog in which a queue's consumers wait if their node is congested or their session is
@@ -219,6 +222,8 @@ impl Delivery {
         }
         if let Some(extras) = self.extras.allocated_mut() {
             extras.last_slot.take_if(|_| !queue.is_throttled());
+            extras.was_last_slot_a_get = false;
+            extras.ended_pause.take_if(|_| !queue.is_throttled());
         }
         self.configure_groups(queue)
     }
@@ -453,7 +458,7 @@ impl Delivery {
                         holder,
                     );
                     if is_throttled {
-                        self.use_slots(queue, 1, serve.now);
+                        self.use_slots(queue, (1, true), serve.now);
                     }
                     Some(delivered)
                 }
@@ -526,7 +531,7 @@ impl Delivery {
             }
         }
         if allowed != u64::MAX {
-            self.use_slots(queue, allowed - left, serve.now);
+            self.use_slots(queue, (allowed - left, false), serve.now);
         }
         if self.has_groups() {
             self.end_batch();
@@ -596,7 +601,7 @@ impl Delivery {
             return Next::Message {
                 delivered: Delivered {
                     id: MessageId(id),
-                    redelivered: requeued && !self.extras.unseen.contains(id)
+                    redelivered: requeued && self.is_marked_seen(id, serve)
                         || id < serve.suspect
                         || message.was_delivered()
                         || queue.was_delivered(id, message.band),
@@ -606,6 +611,10 @@ impl Delivery {
                 requeued,
             };
         }
+    }
+
+    fn is_marked_seen(&self, id: u64, serve: ServeContext) -> bool {
+        serve.marks_unseen || !self.extras.unseen.contains(id)
     }
 
     /// The failed deliveries of a message, and in the upper half all its deliveries.

@@ -246,6 +246,7 @@ impl Delivery {
         let counted_from = queue.counted_from();
         let mut over_limit = Runs::default();
         let is_judged_later = failed && limit.is_some() && self.has_groups();
+        let session = self.holders.state(slot).map(|it| it.holder.session);
         let is_quorum = queue.is_quorum();
         let extras = &mut *self.extras;
         let limits = self.limits.allocated_mut();
@@ -259,8 +260,9 @@ impl Delivery {
             let failures = entry.delivery_count.saturating_add(u16::from(failed));
             let exceeds_limit = limit.is_some_and(|limit| u32::from(failures) > limit);
             let is_over_limit = failed && exceeds_limit && id >= counted_from && !is_judged_later;
-            if is_judged_later && let Some(groups) = &mut extras.groups {
-                groups.suspects.note_failure(slot, id);
+            if is_judged_later && let Some((groups, session)) = extras.groups.as_mut().zip(session)
+            {
+                groups.suspects.note_failure(session, id);
             }
             extras.note_returned(id, was_sent);
             if is_quorum && was_sent {

@@ -59,15 +59,20 @@ impl Delivery {
 
     /// Records deliveries that [`Self::allowed_deliveries`] has allowed.
     #[cold]
-    pub(super) fn use_slots(&mut self, queue: &Queue, count: u64, now: Now) {
+    pub(super) fn use_slots(&mut self, queue: &Queue, (count, is_get): (u64, bool), now: Now) {
         if let Some(interval) = interval(queue).filter(|_| count > 0) {
             self.extras.last_slot = Some(self.next_slot(interval, now) + (count - 1) * interval);
+            self.extras.was_last_slot_a_get = is_get;
         }
     }
 
     /// Decides about the oldest waiting get.
     #[cold]
     pub(super) fn throttle_get(&self, queue: &Queue, now: Now) -> GetTurn {
+        // Gets are served first, so a client that polls would otherwise take every slot.
+        if self.extras.was_last_slot_a_get && self.holders.has_demand() {
+            return GetTurn::Refused;
+        }
         if self.free_slots(queue, now) > 0 {
             return GetTurn::Now;
         }
@@ -88,15 +93,23 @@ impl Delivery {
     /// Has the queue served when it may deliver again, if a client waits for that.
     #[cold]
     pub(super) fn schedule_throttled(&mut self, queue: &Queue, now: Now) {
-        if !self.is_awaited() || self.ready(queue) == 0 || self.free_slots(queue, now) > 0 {
-            return;
-        }
-        let at = match (paused_until(queue, now), interval(queue)) {
+        let until = paused_until(queue, now);
+        self.extras.ended_pause = pause(queue).filter(|_| until.is_none());
+        let at = match (until, interval(queue)) {
+            _ if !self.is_awaited() || self.free_slots(queue, now) > 0 => return,
             (Some(until), _) => wake_for(until, now),
-            (None, Some(interval)) => Instant(self.next_slot(interval, now).div_ceil(1000)),
-            (None, None) => return,
+            (None, Some(interval)) if self.ready(queue) > 0 => {
+                Instant(self.next_slot(interval, now).div_ceil(1000))
+            }
+            (None, _) => return,
         };
         self.serve_by(at.max(now.mono.plus_millis(STEP_MILLIS)));
+    }
+
+    /// Whether consumers cannot use all their credit, because of a rate or a pause.
+    pub(super) fn is_held_back(&self, queue: &Queue) -> bool {
+        interval(queue).is_some()
+            || pause(queue).is_some_and(|it| self.extras.ended_pause != Some(it))
     }
 
     /// Makes a new leader wait for one interval, because its predecessor may just have delivered.
@@ -115,6 +128,10 @@ fn interval(queue: &Queue) -> Option<u64> {
 }
 
 fn paused_until(queue: &Queue, now: Now) -> Option<Time> {
-    let until = queue.options.as_ref()?.paused_until.map(Time);
-    until.filter(|it| now.wall < *it)
+    pause(queue).filter(|it| now.wall < *it)
+}
+
+/// The end of the queue's pause, even if it has passed.
+fn pause(queue: &Queue) -> Option<Time> {
+    queue.options.as_ref()?.paused_until.map(Time)
 }

@@ -132,7 +132,9 @@ impl Shard {
         let Some(slot) = self.slots.at_mut(at) else {
             return;
         };
-        let serve_context = serve_context(self.options.logged, slot, context.now);
+        let mut serve_context = serve_context(self.options.logged, slot, context.now);
+        serve_context.marks_unseen =
+            self.options.logged && self.versions.cluster < command::MARK_DELIVERED_SINCE;
         let Some(delivery) = &mut slot.delivery else {
             return;
         };

@@ -228,7 +228,7 @@ kinds! {
         "Put `group-by` into the policy that applies to the queue, and remove the keys that its \
          type does not support. Do not federate an ordered queue.";
     PauseForgotten "pause-forgotten" Messaging Attention Queue "Queue is still paused"
-        "Run `warren queue resume`, or pause the queue again with `--for`.";
+        "Run `warren queue resume NAME`, or pause the queue again with `--for`.";
     RequeueLoop "requeue-loop" Messaging Attention Queue "A message is requeued again and again"
         "Reject the message without requeue, or use a quorum queue with the policy key \
          `delivery-limit-counts-nack` and a dead letter exchange.";
@@ -248,7 +248,7 @@ kinds! {
     ReplicasMoving "replicas-moving" Replication Planned Cluster "Replicas are moving" WAIT;
     LeaderElection "leader-election" Replication Planned Cluster "Leaders are changing" WAIT;
     QueuePaused "queue-paused" Messaging Planned Queue "Queue is paused"
-        "Run `warren queue resume` to continue its deliveries.";
+        "Run `warren queue resume NAME` to continue its deliveries.";
     QueueLimited "queue-limited" Messaging Planned Queue "Deliveries are limited"
         "Raise `max-delivery-rate` if the messages wait for too long.";
 }

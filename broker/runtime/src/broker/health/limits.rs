@@ -131,6 +131,9 @@ impl Limits<'_> {
         let (kind, effect) = match percent {
             ..WARNING_PERCENT => return,
             WARNING_PERCENT..100 => (Kind::LimitNear, ""),
+            _ if noun == "stored bytes" => {
+                (Kind::LimitReached, " Its publishers wait or are refused.")
+            }
             _ => (Kind::LimitReached, " Further ones are refused."),
         };
         let (name, owner) = describe();

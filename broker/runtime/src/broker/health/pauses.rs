@@ -55,5 +55,8 @@ fn cause(pause: &Pause, now_ms: u64) -> String {
         "" => String::new(),
         reason => format!(" Reason: {reason}."),
     };
-    format!("'{}' has paused its deliveries. {end}{reason}", pause.user)
+    format!(
+        "Its deliveries were paused by {}. {end}{reason}",
+        pause.user
+    )
 }

@@ -47,6 +47,8 @@ struct ShardBytes {
     /// The vhost of each backlog, by the queue's id.
     #[prost(btree_map = "uint64, string", tag = "3")]
     backlogs: BTreeMap<u64, String>,
+    #[prost(btree_map = "string, uint64", tag = "4")]
+    unrouted: BTreeMap<String, u64>,
 }
 
 pub(super) fn serve(quotas: Arc<NodeQuotas>, cluster: &Cluster) {
@@ -81,6 +83,11 @@ fn encode(report: &Report) -> Bytes {
             .iter()
             .map(|it| (it.0.to_string(), it.1.bytes))
             .collect(),
+        unrouted: sums
+            .iter()
+            .filter(|it| it.1.unrouted > 0)
+            .map(|it| (it.0.to_string(), it.1.unrouted))
+            .collect(),
         backlogs: BTreeMap::from_iter(sums.iter().flat_map(|(vhost, stored)| {
             stored.backlogs.iter().map(|it| (it.0, vhost.to_string()))
         })),
@@ -114,6 +121,9 @@ fn decode(bytes: Bytes) -> Result<Report, String> {
         let mut sums = ByVhost::new();
         for (vhost, bytes) in it.vhosts {
             sums.entry(vhost.into()).or_default().bytes = bytes;
+        }
+        for (vhost, bytes) in it.unrouted {
+            sums.entry(vhost.into()).or_default().unrouted = bytes;
         }
         for (queue, vhost) in it.backlogs {
             sums.entry(vhost.into())
@@ -151,6 +161,7 @@ mod tests {
         report.shards.insert(ShardId(1), BTreeMap::new());
         let stored = warren_broker_core::quotas::Stored {
             bytes: 9,
+            unrouted: 2,
             backlogs: vec![QueueId(3), QueueId(4)],
         };
         report

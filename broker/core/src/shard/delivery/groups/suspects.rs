@@ -1,7 +1,7 @@
 //! Finds the guilty message if a consumer keeps failing with several (decision 0182).
 //!
-//! A failure is *shared* if a consumer returns several messages as failed in one step. Messages
-//! that keep failing in that way are *suspects*. Each suspect goes to a consumer that has no other
+//! A failure is *shared* if a session returns several messages as failed in one step. Messages that
+//! keep failing in that way are *suspects*. Each suspect goes to a session that has no other
 //! message of the queue, and gets none meanwhile. Its group waits, and other groups continue.
 //!
 //! Invariant: only a failure that is not shared removes a message for the delivery limit.
@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use warren_cluster_core::ids::Instant;
 use warren_cluster_core::machine::Bodies;
 
+use crate::ids::SessionId;
 use crate::shard::delivery::checked_out::State;
 use crate::shard::delivery::{Delivery, ServeContext};
 use crate::shard::queue::Queue;
@@ -24,8 +25,8 @@ const WAIT_MILLIS: u64 = 30_000;
 
 #[derive(Debug, Default)]
 pub(in crate::shard::delivery) struct Suspects {
-    /// The failed messages of this step, by the slot of their holder.
-    failures: BTreeMap<u32, Vec<u64>>,
+    /// The failed messages of this step, by their session.
+    failures: BTreeMap<SessionId, Vec<u64>>,
     ids: BTreeSet<u64>,
     /// The suspects that wait for a free consumer, with the slots of their subqueues.
     waiting: BTreeMap<u64, u32>,
@@ -35,8 +36,8 @@ pub(in crate::shard::delivery) struct Suspects {
 }
 
 impl Suspects {
-    pub(in crate::shard::delivery) fn note_failure(&mut self, slot: u32, id: u64) {
-        self.failures.entry(slot).or_default().push(id);
+    pub(in crate::shard::delivery) fn note_failure(&mut self, session: SessionId, id: u64) {
+        self.failures.entry(session).or_default().push(id);
     }
 
     #[inline]
@@ -146,9 +147,7 @@ impl Delivery {
     #[cold]
     fn skip_if_busy(&mut self, id: u64, now: Instant) -> bool {
         let next = self.holders.next_consumer();
-        let is_busy = next
-            .and_then(|it| self.holders.state(it.0))
-            .is_some_and(|it| it.held > 0);
+        let is_busy = next.is_some_and(|it| self.holders.has_busy_session(it.0));
         let is_get = !self.extras.gets.is_empty();
         let Some(groups) = self.groups_mut() else {
             return false;

@@ -57,3 +57,30 @@ fn suspects_do_not_wait_forever_for_a_consumer_without_messages() {
     rig.pass(30_000);
     assert_eq!(delivered(&mut rig), [2, 3]);
 }
+
+#[test]
+fn consumers_of_one_session_fail_together() {
+    let options = QueueOptions {
+        quorum: true,
+        delivery_limit: Some(3),
+        ..ordered()
+    };
+    let mut rig = queue_with(&options, "abcd");
+    (1..=4).for_each(|number| attach(&mut rig, number, 1));
+    let mut acknowledged = Vec::new();
+    for _ in 0..20 {
+        rig.commit();
+        let held = take_deliveries(&mut rig);
+        let has_failed = held.iter().any(|it| it.1 == 2);
+        for (number, id) in held {
+            settle(
+                &mut rig,
+                number,
+                id,
+                if has_failed { FAILED } else { Verdict::Ack },
+            );
+            acknowledged.extend((!has_failed).then_some(id));
+        }
+    }
+    assert_eq!(acknowledged, [1, 3, 4]);
+}

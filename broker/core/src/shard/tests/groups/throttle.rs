@@ -81,3 +81,39 @@ fn timed_pause_survives_a_failover_and_ends_by_itself() {
     assert_eq!(count_within(&mut rig, 2900, 100), 0);
     assert_eq!(count_within(&mut rig, 200, 100), 2);
 }
+
+#[test]
+fn credit_of_consumers_counts_against_a_length_limit_again_after_a_pause() {
+    let mut rig = queue_with(&QueueOptions::default(), "");
+    let options = QueueOptions {
+        paused_until: Some(rig.now.wall.0 + 1000),
+        max_length: Some(2),
+        overflow: crate::definitions::Overflow::RejectPublish,
+        ..QueueOptions::default()
+    };
+    rig.create(QUEUE, &options);
+    attach(&mut rig, 1, 100);
+    rig.commit();
+    rig.pass(1100);
+    rig.commit();
+    (0..20).for_each(|_| publish(&mut rig, b'a', 0, None));
+    assert_eq!(delivered(&mut rig).len(), 20);
+}
+
+#[test]
+fn polling_client_and_consumers_take_turns() {
+    let mut rig = queue_with(&limited(250, QueueOptions::default()), &"a".repeat(50));
+    attach(&mut rig, 1, 0);
+    let mut consumed = 0;
+    for _ in 0..100 {
+        rig.input(Input::Get {
+            queue: QUEUE,
+            holder: holder(2),
+            auto_ack: false,
+            token: Token(0),
+            ignores_throttle: false,
+        });
+        consumed += count_within(&mut rig, 50, 50);
+    }
+    assert!((9..=12).contains(&consumed), "{consumed}");
+}
