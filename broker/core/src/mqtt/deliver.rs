@@ -256,8 +256,7 @@ impl Deliverer<'_> {
         {
             match has_expired(&mut self.window.expiry_check, (tag, it.id), (self.clock)()) {
                 None => return Admission::Hold,
-                // If the queue disagrees, the mark of a redelivery prevents a second return.
-                Some(true) => return self.plan_return(Verdict::Requeue { failed: false }),
+                Some(true) => return self.plan_return(Verdict::Unsent),
                 Some(false) => {}
             }
         }

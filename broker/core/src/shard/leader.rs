@@ -359,7 +359,6 @@ pub(super) fn serve_context(logged: bool, slot: &Slot, now: Now) -> ServeContext
         logged,
         suspect: slot.suspect,
         now,
-        marks_unseen: false,
     }
 }
 

@@ -16,16 +16,6 @@ fn ordered() -> FieldTable {
     quorum().with("x-group-by", "routing-key")
 }
 
-fn upgraded_world() -> World {
-    let mut world = World::new();
-    world.topology.set_cluster_version(THROTTLES_SINCE);
-    // A shard learns the version together with the options of a queue.
-    for shard in 1..=2 {
-        world.queue(&format!("new{shard}"), shard);
-    }
-    world
-}
-
 fn ack(world: &mut World, client: usize, delivery_tag: u64) {
     let multiple = false;
     world.send(
@@ -98,7 +88,7 @@ fn nack_reaches_the_explicit_delivery_limit_of_an_ordered_queue() {
 
 #[test]
 fn busy_channel_leaves_the_messages_of_its_other_queue_to_an_idle_worker() {
-    let mut world = upgraded_world();
+    let mut world = World::new();
     let [busy, idle] = [(); 2].map(|()| world.connect());
     let qos = BasicQos {
         prefetch_size: 0,
@@ -114,7 +104,7 @@ fn busy_channel_leaves_the_messages_of_its_other_queue_to_an_idle_worker() {
     world.send(idle, 1, consume("q2", "t", false));
     assert_eq!(delivered(&mut world, &[busy, idle]), ["0:long"]);
     (0..2).for_each(|_| world.wait_ms(250));
-    assert_eq!(delivered(&mut world, &[busy, idle]), ["1:a"]);
+    assert_eq!(delivered(&mut world, &[busy, idle]), ["1:a!"]);
     ack(&mut world, busy, 1);
     world.disconnect(idle);
     assert_eq!(delivered(&mut world, &[busy]), ["0:a!"]);
@@ -122,7 +112,7 @@ fn busy_channel_leaves_the_messages_of_its_other_queue_to_an_idle_worker() {
 
 #[test]
 fn busy_channel_keeps_the_order_of_messages_that_arrive_during_its_recall() {
-    let mut world = upgraded_world();
+    let mut world = World::new();
     let [busy, publisher] = [(); 2].map(|()| world.connect());
     let qos = BasicQos {
         prefetch_size: 0,
@@ -141,7 +131,7 @@ fn busy_channel_keeps_the_order_of_messages_that_arrive_during_its_recall() {
     world.wait_ms(250);
     world.release();
     (1..=2).for_each(|tag| ack(&mut world, busy, tag));
-    let expected = ["0:x", "0:y", "0:a", "0:b"];
+    let expected = ["0:x", "0:y", "0:a!", "0:b!"];
     assert_eq!(delivered(&mut world, &[busy]), expected);
 }
 

@@ -308,10 +308,7 @@ impl Delivery {
                         self.extras.skipped.insert(id);
                     }
                 }
-                (false, true) => {
-                    self.checked_out.remove(id);
-                    self.extras.forget(id);
-                }
+                (false, true) => drop(self.checked_out.remove(id)),
                 (false, false) => {}
             }
         }

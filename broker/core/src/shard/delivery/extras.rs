@@ -50,9 +50,6 @@ impl Empty for LimitState {
 #[derive(Debug, Default)]
 pub(super) struct Extras {
     pub(super) requeued: Requeued,
-    /// The requeued messages that no client has seen, and those that one has.
-    pub(super) unseen: RunSet,
-    pub(super) seen: RunSet,
     /// The messages in a retry delay, by its end on the monotonic clock.
     pub(super) awaiting_retry: Deadlines<Instant, u64>,
     pub(super) aside: Option<Box<SetAside>>,
@@ -104,8 +101,6 @@ pub(super) struct Extras {
 impl Empty for Extras {
     const EMPTY: &'static Self = &Self {
         requeued: Requeued::NONE,
-        unseen: RunSet::NONE,
-        seen: RunSet::NONE,
         awaiting_retry: Deadlines::NONE,
         aside: None,
         levels: PriorityLevels::NONE,
@@ -155,17 +150,6 @@ impl Extras {
         }
     }
 
-    /// Records whether a client has seen a message that is being requeued.
-    pub(super) fn note_returned(&mut self, id: u64, was_sent: bool) {
-        let is_known = |set: &RunSet| set.contains(id);
-        if was_sent && !is_known(&self.seen) {
-            self.unseen.remove(id);
-            self.seen.insert(id);
-        } else if !is_known(&self.seen) && !is_known(&self.unseen) {
-            self.unseen.insert(id);
-        }
-    }
-
     /// Keeps a requeued message out of the order of delivery until its retry.
     pub(super) fn await_retry(&mut self, id: u64, until: Instant) {
         self.awaiting_retry.set(id, Some(until));
@@ -192,10 +176,6 @@ impl Extras {
     #[inline]
     pub(super) fn forget(&mut self, id: u64) {
         self.requeued.forget(id);
-        if !(self.seen.is_empty() && self.unseen.is_empty()) {
-            self.seen.remove(id);
-            self.unseen.remove(id);
-        }
         if let Some(aside) = &mut self.aside {
             aside.forget(id);
         }
@@ -209,8 +189,6 @@ impl Extras {
         // The pattern names every field, so that a new one cannot be forgotten.
         let Self {
             requeued,
-            unseen,
-            seen,
             awaiting_retry,
             aside,
             levels,
@@ -243,8 +221,6 @@ impl Extras {
             return false;
         };
         requeued.is_unused()
-            && unseen.is_empty()
-            && seen.is_empty()
             && awaiting_retry.len() == 0
             && aside.as_ref().is_none_or(|it| it.is_unused())
             && levels.is_empty()

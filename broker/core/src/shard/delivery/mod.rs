@@ -84,9 +84,6 @@ pub(crate) struct ServeContext {
     pub(crate) suspect: u64,
     /// Messages expire by its wall clock, which also stamps the entries.
     pub(crate) now: Now,
-    /// A message that no client has seen is marked as redelivered too. The MQTT sessions of cluster
-    /// version 5 would otherwise return a message endlessly if it seems expired.
-    pub(crate) marks_unseen: bool,
 }
 
 /// The backlog in which a queue's consumers wait if their node is congested or their session is
@@ -601,7 +598,7 @@ impl Delivery {
             return Next::Message {
                 delivered: Delivered {
                     id: MessageId(id),
-                    redelivered: requeued && self.is_marked_seen(id, serve)
+                    redelivered: requeued
                         || id < serve.suspect
                         || message.was_delivered()
                         || queue.was_delivered(id, message.band),
@@ -611,10 +608,6 @@ impl Delivery {
                 requeued,
             };
         }
-    }
-
-    fn is_marked_seen(&self, id: u64, serve: ServeContext) -> bool {
-        serve.marks_unseen || !self.extras.unseen.contains(id)
     }
 
     /// The failed deliveries of a message, and in the upper half all its deliveries.
@@ -686,14 +679,11 @@ impl Delivery {
         if holder.is_none() && !serve.logged {
             if requeued {
                 self.checked_out.remove(id);
-                self.extras.forget(id);
             }
             queue.remove(id..=id, bodies, |_| {});
             return;
         }
         if requeued {
-            // Only the session can say again that its client has not seen the message.
-            self.extras.unseen.remove(id);
             if let Some(entry) = self.checked_out.get_mut(id) {
                 entry.state = state;
                 entry.set_round(round);

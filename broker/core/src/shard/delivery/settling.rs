@@ -264,7 +264,6 @@ impl Delivery {
             {
                 groups.suspects.note_failure(session, id);
             }
-            extras.note_returned(id, was_sent);
             if is_quorum && was_sent {
                 extras.requeued.count(id, entry.delivery_count);
             }

@@ -132,9 +132,7 @@ impl Shard {
         let Some(slot) = self.slots.at_mut(at) else {
             return;
         };
-        let mut serve_context = serve_context(self.options.logged, slot, context.now);
-        serve_context.marks_unseen =
-            self.options.logged && self.versions.cluster < command::MARK_DELIVERED_SINCE;
+        let serve_context = serve_context(self.options.logged, slot, context.now);
         let Some(delivery) = &mut slot.delivery else {
             return;
         };
