@@ -223,7 +223,12 @@ fn resumed_copy_waits_for_the_space_of_its_obsolete_bodies() {
 }
 
 #[test]
-fn resumed_copy_keeps_shared_bodies_whose_first_messages_were_settled() {
+fn resumed_copy_keeps_a_shared_body_whichever_of_its_messages_was_settled() {
+    (0..2).for_each(resume_copy_of_shared_bodies);
+}
+
+/// Each body has two messages, of which the one at this position is settled during the copy.
+fn resume_copy_of_shared_bodies(settled: usize) {
     let (mut pair, shard) = (Pair::new(), ShardId(1));
     pair.limit_copies();
     for ticket in 0..64 {
@@ -241,16 +246,14 @@ fn resumed_copy_keeps_shared_bodies_whose_first_messages_were_settled() {
     pair.pass(8_000);
     pair.crash();
     let machine = pair.lane(0).machine(shard).expect("hosted");
-    for id in Vec::from_iter(machine.kept.keys().copied().step_by(2)) {
+    for id in Vec::from_iter(machine.kept.keys().copied().skip(settled).step_by(2)) {
         let input = Ask::Drop(id);
         pair.link(Input::Machine { shard, input }, 0);
     }
     pair.pass(400);
     // This traffic makes the sender replace the checkpoint that had the settled messages.
     pair.store(1, 80, MIB / 4);
-    pair.restart_joiner(9);
-    // The first offer after the restart was still that of the old checkpoint.
-    pair.crash();
+    pair.pass(300_000);
     pair.restart_joiner(9);
     assert!(pair.copied_mebibytes() >= 7);
 }
