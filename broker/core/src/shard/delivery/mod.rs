@@ -602,7 +602,7 @@ impl Delivery {
                         || id < serve.suspect
                         || message.was_delivered()
                         || queue.was_delivered(id, message.band),
-                    delivery_count: self.delivery_count(&head),
+                    delivery_count: self.delivery_count(id, message.delivery_count, requeued),
                     message: queue.annotated(id, bytes),
                 },
                 requeued,
@@ -612,14 +612,12 @@ impl Delivery {
 
     /// The failed deliveries of a message, and in the upper half all its deliveries.
     #[inline(always)]
-    fn delivery_count(&self, head: &eviction::Head<'_>) -> u32 {
-        if head.requeued
-            && let Some(entry) = self.checked_out.get(head.id)
-        {
-            return u32::from(self.extras.requeued.acquired(head.id)) << 16
-                | u32::from(entry.delivery_count);
+    fn delivery_count(&self, id: u64, stored: u16, requeued: bool) -> u32 {
+        if requeued && let Some(entry) = self.checked_out.get(id) {
+            let acquired = self.extras.requeued.acquired(id);
+            return u32::from(acquired) << 16 | u32::from(entry.delivery_count);
         }
-        head.message.delivery_count.into()
+        stored.into()
     }
 
     /// Requests the bodies that will be delivered after message `id`.

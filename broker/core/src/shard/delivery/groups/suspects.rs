@@ -113,7 +113,7 @@ impl Delivery {
     }
 
     /// Gives the next turn to a waiting suspect and a free consumer. Returns true if it has.
-    #[inline]
+    #[inline(never)]
     pub(in crate::shard::delivery) fn offer_suspect(&mut self) -> bool {
         let waits = |it: &Suspects| !it.waiting.is_empty() && !it.is_stuck;
         self.groups()
@@ -137,7 +137,7 @@ impl Delivery {
     }
 
     /// Returns true if the next message is a suspect that has to wait for another consumer.
-    #[inline]
+    #[inline(never)]
     pub(in crate::shard::delivery) fn skips_suspect(&mut self, id: u64, now: Instant) -> bool {
         self.groups()
             .is_some_and(|it| it.suspects.ids.contains(&id))
@@ -169,7 +169,7 @@ impl Delivery {
     }
 
     /// Returns true if the delivered message is a suspect, so that its consumer gets no other.
-    #[inline]
+    #[inline(never)]
     pub(in crate::shard::delivery) fn isolate_suspect(
         &mut self,
         slot: u32,
