@@ -179,6 +179,8 @@ pub struct Client {
     is_overdue: bool,
     /// Settlements up to this byte position may have arrived after the consumer timeout.
     late_settlements_until: u64,
+    /// The channel holds settlements behind a `basic.consume`, and drops them if the node stops.
+    is_consuming_again: bool,
     /// The client supports `consumer_cancel_notify`, so it keeps its channel when the broker
     /// cancels its consumer.
     supports_cancel_notify: bool,
@@ -225,6 +227,7 @@ impl Client {
             wants_disconnect: false,
             is_overdue: false,
             late_settlements_until: 0,
+            is_consuming_again: false,
             supports_cancel_notify,
         };
         client.send(|out| out.extend_from_slice(&preamble::PROTOCOL_HEADER));
@@ -330,7 +333,8 @@ impl Client {
                 Settlement::Acknowledged => checker.acknowledged(key),
                 Settlement::Rejected => checker.rejected(key),
             }
-            if closes || checker.overdue || at <= self.late_settlements_until {
+            let is_late = checker.overdue || at <= self.late_settlements_until;
+            if closes || is_late || self.is_consuming_again {
                 checker.settled_in_vain(key);
             }
         }
@@ -483,6 +487,11 @@ impl Client {
             Method::QueueBindOk(_) => self.bound(checker),
             // Wait for the last `consume-ok`. Before that, the broker may read a settlement but
             // delay it.
+            Method::BasicConsumeOk(ok)
+                if self.is_consuming_again && self.is_timed(ok.consumer_tag) =>
+            {
+                self.is_consuming_again = false;
+            }
             Method::BasicConsumeOk(ok) if !self.is_last(ok.consumer_tag) => {}
             Method::ConfirmSelectOk(_) | Method::BasicConsumeOk(_) => self.stage = Stage::Ready,
             Method::BasicDeliver(deliver) => {

@@ -63,6 +63,7 @@ impl Client {
         } = self.role
         {
             self.send(|out| consume(&queue.name(), TAG, auto_ack, out));
+            self.is_consuming_again = true;
         }
     }
 
