@@ -216,11 +216,21 @@ impl CatchUp {
             }
             behind += u32::from(!self.0.contains(shard));
         }
+        let shards = |count| format!("{count} shard{}", if count == 1 { "" } else { "s" });
         match (leaderless, incomplete, behind) {
             (0, 0, 0) => Ok(()),
-            (0, 0, _) => Err(format!("{behind} replicas of this node are catching up")),
-            (0, _, _) => Err(format!("{incomplete} shards are still creating replicas")),
-            _ => Err(format!("{leaderless} shards of this node have no leader")),
+            (0, 0, _) => Err(format!(
+                "replicas of this node are catching up in {}",
+                shards(behind)
+            )),
+            (0, _, _) => Err(format!(
+                "replicas are still being created in {}",
+                shards(incomplete)
+            )),
+            _ => Err(format!(
+                "this node knows no leader of {}",
+                shards(leaderless)
+            )),
         }
     }
 }

@@ -148,7 +148,7 @@ impl Reason {
 impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Start => f.write_str("the leader has the only replica"),
+            Self::Start => f.write_str("the leader had the only replica when it began"),
             Self::Election => f.write_str("the shard had no working leader"),
             Self::Preferred => f.write_str("placement or an operator prefers the new leader"),
             Self::Moved => f.write_str("the previous leader's replica is moving"),

@@ -390,9 +390,12 @@ fn progress(facts: Facts<'_>, node: Option<NodeId>) -> String {
     let mib = |bytes: u64| bytes.div_ceil(1 << 20);
     let (mut copies, mut done, mut total, mut needed) = (0, 0_u64, 0_u64, 0_u64);
     let mut seconds = None;
+    let mut reported = BTreeSet::new();
     for status in replicas(facts.replicas) {
         let is_wanted = node.is_none() || status.replica.map(ReplicaId::node) == node;
-        match status.health.catch_up.filter(|_| is_wanted) {
+        let catch_up = status.health.catch_up.filter(|_| is_wanted);
+        reported.extend(catch_up.and(status.replica).map(|it| (it, status.shard)));
+        match catch_up {
             Some(it) if it.waits_for_space => needed = needed.saturating_add(it.total_bytes),
             Some(it) => {
                 copies += 1;
@@ -407,8 +410,18 @@ fn progress(facts: Facts<'_>, node: Option<NodeId>) -> String {
     if copies > 0 {
         let (copies, done, total) = (counted(copies, "replica"), mib(done), mib(total));
         text += &format!(" {done} of {total} MiB are copied to {copies}.");
+        let (waiting, bytes) = waiting_copies(facts, &reported);
+        let queued = mib(bytes);
+        if waiting > 0 {
+            text += &format!(
+                " {} with {queued} MiB will follow.",
+                counted(waiting, "other")
+            );
+        }
         if let Some(seconds) = seconds {
-            let (left, minutes) = (total.saturating_sub(done), seconds.div_ceil(60));
+            let left = total.saturating_sub(done);
+            let seconds = seconds.saturating_add(seconds.saturating_mul(queued) / left.max(1));
+            let (left, minutes) = (left + queued, seconds.div_ceil(60));
             text += &format!(" The remaining {left} MiB take about {minutes} min.");
         }
     }
@@ -416,6 +429,24 @@ fn progress(facts: Facts<'_>, node: Option<NodeId>) -> String {
         text += &format!(" {} MiB of messages wait for disk space.", mib(needed));
     }
     text
+}
+
+/// The number and the bytes of the empty replicas whose nodes are busy with the reported copies.
+fn waiting_copies(facts: Facts<'_>, reported: &BTreeSet<(ReplicaId, ShardId)>) -> (u64, u64) {
+    let busy = BTreeSet::from_iter(reported.iter().map(|it| it.0.node()));
+    let (mut count, mut bytes) = (0, 0_u64);
+    for status in replicas(facts.replicas) {
+        for replica in &status.health.lagging {
+            if status.matched_by(*replica).0 == 0
+                && busy.contains(&replica.node())
+                && !reported.contains(&(*replica, status.shard))
+            {
+                count += 1;
+                bytes = bytes.saturating_add(status.health.bytes);
+            }
+        }
+    }
+    (count, bytes)
 }
 
 fn named(shards: &[ShardId]) -> String {

@@ -269,6 +269,13 @@ fn lagging_node_shows_the_progress_of_its_copy() {
         "The node lags behind in shard 1. 1 of 5 MiB are copied to 1 replica. The remaining 4 MiB \
          take about 2 min."
     );
+    let leader = world.status(1, 0);
+    leader.matched.retain(|it| it.0 != replica(3));
+    leader.health.lagging.push(replica(3));
+    leader.health.bytes = 8 << 20;
+    let cause = &world.after(0).findings[0].cause;
+    let end = "1 other with 8 MiB will follow. The remaining 12 MiB take about 5 min.";
+    assert!(cause.ends_with(end), "{cause}");
 }
 
 #[test]
