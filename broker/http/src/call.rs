@@ -231,8 +231,8 @@ impl Call {
             vhost: Arc::clone(self.vhost()?.name()),
             session: None,
         };
-        if operation.is_declaration()
-            && let Err(text) = self.broker.await_declaration(&actor).await
+        if let count @ 1.. = operation.declarations()
+            && let Err(text) = self.broker.await_declarations(&actor, count).await
         {
             return Err(Error::new(
                 StatusCode::TOO_MANY_REQUESTS,

@@ -5,13 +5,15 @@
 //! fields) and the body to the end. The format 0xffff is reserved for the routes of dead letters.
 //!
 //! In format 1, the properties are followed by a [`native`] part and its length u32 (decision
-//! 0121). The properties length includes both, so the body is found in the same way.
+//! 0121). The properties length includes both, so the body is found in the same way. Format 2 is a
+//! [`sub_batch`].
 
 pub mod amqp10;
 pub mod filter;
 mod group_key;
 pub mod native;
 pub mod native_frames;
+pub mod sub_batch;
 
 use std::borrow::Cow;
 
@@ -128,7 +130,10 @@ pub fn head_len(message: &[u8]) -> u32 {
 #[must_use]
 #[inline]
 pub fn is_known(message: &[u8]) -> bool {
-    matches!(message.get(2..4), None | Some([0 | NATIVE_FORMAT, 0]))
+    matches!(
+        message.get(2..4),
+        None | Some([0 | NATIVE_FORMAT | sub_batch::FORMAT, 0])
+    )
 }
 
 /// Whether an encoded message has format 1.

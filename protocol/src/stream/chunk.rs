@@ -6,11 +6,14 @@
 use bytes::{BufMut as _, BytesMut};
 
 use super::field::{Field, sized};
-use super::{DecodeError, Entry, key};
+use super::{DecodeError, Entry, SubBatch, key};
 
 /// The magic number, the format's version, and the type of a chunk of messages.
 const MAGIC: u16 = 0x5000;
 const HEAD_BYTES: usize = 48;
+/// The fields of a `Deliver` frame of version 2 before its chunk.
+const DELIVER_HEAD_BYTES_MAX: usize = 17;
+const SUB_BATCH_HEAD_BYTES: usize = 11;
 
 /// A chunk whose checksum is correct.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -73,6 +76,8 @@ pub struct ChunkWriter<'a> {
     frame_start: usize,
     data_start: usize,
     entries: u16,
+    /// The messages of sub-batches, apart from the first of each.
+    further_messages: u32,
 }
 
 impl<'a> ChunkWriter<'a> {
@@ -89,6 +94,7 @@ impl<'a> ChunkWriter<'a> {
             frame_start,
             data_start: out.len(),
             entries: 0,
+            further_messages: 0,
             out,
         }
     }
@@ -108,17 +114,36 @@ impl<'a> ChunkWriter<'a> {
         true
     }
 
+    /// Like [`Self::push`], but even a first sub-batch is refused if it exceeds `frame_max`.
+    pub fn push_sub_batch(&mut self, frame_max: usize, batch: SubBatch<'_>) -> bool {
+        let bytes = self.out.len() - self.frame_start + SUB_BATCH_HEAD_BYTES + batch.data.len();
+        if bytes > frame_max || self.entries == u16::MAX {
+            return false;
+        }
+        Entry::SubBatch(batch).write(self.out);
+        self.entries += 1;
+        self.further_messages += u32::from(batch.messages.saturating_sub(1));
+        true
+    }
+
+    /// Whether a chunk with only this sub-batch is within `frame_max`.
+    #[must_use]
+    pub fn fits(batch: &SubBatch<'_>, frame_max: usize) -> bool {
+        DELIVER_HEAD_BYTES_MAX + HEAD_BYTES + SUB_BATCH_HEAD_BYTES + batch.data.len() <= frame_max
+    }
+
     pub fn finish(self, first_offset: u64, timestamp: i64) {
         let Self {
             out,
             frame_start,
             data_start,
             entries,
+            further_messages,
         } = self;
         let chunk = Chunk {
             first_offset,
             timestamp,
-            messages: entries.into(),
+            messages: u32::from(entries) + further_messages,
             entries,
             data: &out[data_start..],
         };

@@ -67,23 +67,39 @@ impl Compression {
         Ok(())
     }
 
-    fn decompress(self, mut data: &[u8], limit: u64, out: &mut Vec<u8>) -> Option<usize> {
+    /// Returns whether the data ends with its frame.
+    fn decompress(self, mut data: &[u8], limit: u64, out: &mut Vec<u8>) -> Option<bool> {
         let mut copy = |from: &mut dyn Read| Read::take(from, limit).read_to_end(out).ok();
         match self {
-            Self::None => copy(&mut data),
-            Self::Gzip => copy(&mut flate2::bufread::MultiGzDecoder::new(data)),
-            Self::Snappy => copy(&mut snap::read::FrameDecoder::new(data)),
-            Self::Lz4 => copy(&mut super::lz4::decoder(data, limit)?),
+            Self::None => _ = copy(&mut data)?,
+            Self::Gzip => _ = copy(&mut flate2::bufread::MultiGzDecoder::new(data))?,
+            Self::Snappy => _ = copy(&mut snap::read::FrameDecoder::new(data))?,
+            Self::Lz4 => {
+                let mut decoder = super::lz4::decoder(data, limit)?;
+                copy(&mut decoder)?;
+                return Some(decoder.get_ref().get_ref().1.is_empty());
+            }
             Self::Zstd => {
-                let mut decoder =
-                    StreamingDecoder::new_with_max_window_size(data, ZSTD_WINDOW_BYTES_MAX).ok()?;
-                let size = copy(&mut decoder)?;
-                let frame = decoder.into_frame_decoder();
+                let window = ZSTD_WINDOW_BYTES_MAX;
+                let mut decoder = StreamingDecoder::new_with_max_window_size(data, window).ok()?;
+                copy(&mut decoder)?;
+                let (rest, frame) = decoder.into_parts();
                 let sent = frame.get_checksum_from_data();
-                (sent.is_none() || sent == frame.get_calculated_checksum()).then_some(size)
+                let is_intact = sent.is_none() || sent == frame.get_calculated_checksum();
+                return is_intact.then_some(rest.is_empty());
             }
         }
+        Some(true)
     }
+}
+
+/// The contents of a sub-batch.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Unpacked<'a, 'b> {
+    pub messages: Vec<&'b [u8]>,
+    /// The sub-batch with its true size, which some clients require. It is `None` if it has bytes
+    /// that some clients could not decode, or if that size exceeds the limit.
+    pub exact: Option<SubBatch<'a>>,
 }
 
 impl<'a> SubBatch<'a> {
@@ -107,6 +123,13 @@ impl<'a> SubBatch<'a> {
         })
     }
 
+    /// The largest size that the decompressed data may have. RabbitMQ never checks the declared
+    /// size, so that need not include the messages' size fields.
+    #[must_use]
+    pub fn size_max(&self) -> usize {
+        self.size as usize + 4 * usize::from(self.messages)
+    }
+
     /// Decompresses the messages into `buffer`.
     ///
     /// # Errors
@@ -116,26 +139,41 @@ impl<'a> SubBatch<'a> {
         limit: usize,
         buffer: &'b mut Vec<u8>,
     ) -> Result<Vec<&'b [u8]>, DecodeError> {
+        self.examine(limit, buffer).map(|it| it.messages)
+    }
+
+    /// Like [`Self::unpack`], and also finds whether the sub-batch can be passed on.
+    ///
+    /// # Errors
+    /// As for [`Self::unpack`].
+    pub fn examine<'b>(
+        &self,
+        limit: usize,
+        buffer: &'b mut Vec<u8>,
+    ) -> Result<Unpacked<'a, 'b>, DecodeError> {
         let size = self.size as usize;
         if size > limit {
             let what = "a decompressed sub-batch";
             return Err(DecodeError::TooLarge { what, size, limit });
         }
-        // RabbitMQ never checks the size, so it need not include the messages' size fields.
-        let size_max = size + 4 * usize::from(self.messages);
+        let size_max = self.size_max();
         buffer.clear();
-        let found = self
+        let is_whole = self
             .compression
             .decompress(self.data, size_max as u64 + 1, buffer);
-        if found.ok_or(CORRUPT)? > size_max {
+        let is_exact = is_whole.ok_or(CORRUPT)? && buffer.len() <= limit;
+        if buffer.len() > size_max {
             return Err(MISMATCH);
         }
+        let size = buffer.len() as u32;
         let mut rest: &'b [u8] = buffer;
         let messages: Option<Vec<&[u8]>> =
             (0..self.messages).map(|_| Field::read(&mut rest)).collect();
-        messages
-            .filter(|it| rest.is_empty() && !it.is_empty())
-            .ok_or(MISMATCH)
+        let messages = messages.filter(|it| rest.is_empty() && !it.is_empty());
+        Ok(Unpacked {
+            messages: messages.ok_or(MISMATCH)?,
+            exact: is_exact.then_some(Self { size, ..*self }),
+        })
     }
 }
 

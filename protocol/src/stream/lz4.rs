@@ -3,7 +3,7 @@
 //! The decoder clears a whole block for each frame, and RabbitMQ's Go client declares blocks of
 //! 4 MiB even for a few bytes.
 
-use std::io::{Cursor, Read};
+use std::io::{Chain, Cursor, Read as _};
 
 use lz4_flex::frame::FrameDecoder;
 use twox_hash::XxHash32;
@@ -15,8 +15,11 @@ const HAS_DICTIONARY: u8 = 0x01;
 /// The values of the block descriptor, and their sizes.
 const BLOCK_SIZES: [(u8, u64); 3] = [(0x40, 64 << 10), (0x50, 256 << 10), (0x60, 1 << 20)];
 
+/// It reads the new header, and then the rest of the frame.
+type Decoder<'a> = FrameDecoder<Chain<Cursor<Vec<u8>>, &'a [u8]>>;
+
 /// The decoder may fail if the content exceeds `limit` bytes.
-pub(super) fn decoder(frame: &[u8], limit: u64) -> Option<impl Read> {
+pub(super) fn decoder(frame: &[u8], limit: u64) -> Option<Decoder<'_>> {
     let (header, blocks) = reduce_block_size(frame, limit)?;
     Some(FrameDecoder::new(Cursor::new(header).chain(blocks)))
 }

@@ -14,7 +14,7 @@ mod lz4;
 mod tests;
 
 pub use chunk::{Chunk, ChunkWriter};
-pub use entry::{Compression, Entry, SubBatch};
+pub use entry::{Compression, Entry, SubBatch, Unpacked};
 pub use frames::{ClientFrame, Pairs, ServerFrame, encode_status, key};
 
 /// The heartbeat frame of both sides.

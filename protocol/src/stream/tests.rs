@@ -93,3 +93,18 @@ fn sub_batch_with_a_wrong_checksum_is_refused() {
     };
     assert!(corrupt.unpack(1000, &mut Vec::new()).is_err());
 }
+
+#[test]
+fn sub_batch_is_exact_with_its_true_size_and_without_trailing_bytes() {
+    for compression in Compression::ALL {
+        let [mut packed, mut plain] = [Vec::new(), Vec::new()];
+        let batch = SubBatch::pack(compression, &[b"a", b"b"], &mut packed).expect("fits");
+        for size in [2, batch.size, 100] {
+            let found = SubBatch { size, ..batch }.examine(100, &mut plain);
+            assert_eq!(found.expect("is valid").exact, Some(batch));
+        }
+        let data = &[batch.data, b"trailer"].concat();
+        let found = SubBatch { data, ..batch }.examine(100, &mut plain);
+        assert_eq!(found.ok().and_then(|it| it.exact), None);
+    }
+}

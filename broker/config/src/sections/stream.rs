@@ -7,7 +7,7 @@ use warren_broker_model::options::StreamOptions;
 use crate::Config;
 use crate::keys::{Section, key, put, put_some};
 use crate::units::Unit;
-use crate::values::{integer, port, text};
+use crate::values::{boolean, integer, port, text};
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Stream {
@@ -95,6 +95,18 @@ pub(super) const SECTION: Section = Section {
                 put(
                     integer(v, 1, u32::MAX.into()),
                     &mut c.protocols.streams.session.handover_millis,
+                )
+            }),
+        key("warren.stream.published_chunks")
+            .about(
+                "Deliver batches as they were published, as RabbitMQ does: compressed, and with \
+                 the messages between two matches of a filter. Default: `true`, unless a version \
+                 before 0.6.0 created the cluster.",
+            )
+            .sets(|c, v| {
+                put_some(
+                    boolean(v),
+                    &mut c.protocols.streams.session.published_chunks,
                 )
             }),
     ],

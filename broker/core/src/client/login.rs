@@ -438,7 +438,7 @@ impl<P> Client<P> {
         let options = &self.endpoint.options;
         let defaults = &options.default_quotas;
         let at = AppliedQuotas::find(vhost, user, cx.env.topology, defaults, &*options.meters)
-            .reserve(Quota::Connections, cx.now)
+            .reserve(Quota::Connections, 1, cx.now)
             .map_err(|text| EntryRefusal::Limit.with_text(format!("connection refused: {text}")))?;
         if let Some(pending) = self.pending_login() {
             pending.opens_at = at;

@@ -102,10 +102,10 @@ impl<P> Client<P> {
         }
         let token = self.endpoint.token(channel);
         if let Some(quotas) = &mut self.endpoint.quotas
-            && operation.is_declaration()
+            && let count @ 1.. = operation.declarations()
         {
             let at = quotas.applied.ready_at(Quota::Declarations);
-            quotas.applied.charge(Quota::Declarations, 1, cx.now);
+            quotas.applied.charge(Quota::Declarations, count, cx.now);
             if at > cx.now || !quotas.delayed.is_empty() {
                 quotas.delayed.push_back(DelayedOperation {
                     at,
@@ -198,7 +198,8 @@ pub(super) fn start_delayed(session: &mut impl Handler, cx: &mut StepContext<'_,
         };
         let result = match &client.endpoint.quotas {
             Some(quotas) if client.is_released => {
-                quotas.applied.refund(Quota::Declarations);
+                let count = next.operation.0.declarations();
+                quotas.applied.refund(Quota::Declarations, count);
                 let text = "the connection ended while it waited for max-declaration-rate";
                 Some(Err(Exception::new(ReplyCode::PreconditionFailed, text)))
             }

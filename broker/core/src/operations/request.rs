@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use warren_cluster_core::rows::{Committed, Version};
 
-use super::super_streams::SuperStream;
+use super::super_streams::{NEW_PARTITIONS_MAX, SuperStream};
 use crate::auth::external::Decision;
 use crate::auth::subject::Subject;
 use crate::definitions::{Bind, DeclareExchange, DeclareQueue};
@@ -76,14 +76,18 @@ pub enum Operation {
 }
 
 impl Operation {
-    /// Whether the operation counts towards `max-declaration-rate`.
+    /// The number of objects that the operation counts towards `max-declaration-rate`.
     #[must_use]
-    pub fn is_declaration(&self) -> bool {
+    pub fn declarations(&self) -> u64 {
         match self {
-            Self::DeclareQueue(it) => !it.passive,
-            Self::DeclareExchange(it) => !it.passive,
-            Self::Bind(_) | Self::CreateSuperStream(_) => true,
-            _ => false,
+            Self::DeclareQueue(it) => (!it.passive).into(),
+            Self::DeclareExchange(it) => (!it.passive).into(),
+            Self::Bind(_) => 1,
+            // Each partition is a stream and a binding.
+            Self::CreateSuperStream(it) => {
+                1 + 2 * it.partitions.len().min(NEW_PARTITIONS_MAX) as u64
+            }
+            _ => 0,
         }
     }
 

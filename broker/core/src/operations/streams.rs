@@ -11,7 +11,7 @@ use crate::message::{MessageParts, head_len};
 use crate::shard::effect::{MessagePage, WaitingMessage};
 use crate::shard::input::Input;
 use crate::shard::stream::{
-    Entry, Position, Read, Requester, Source, StreamAnswer, StreamInput, StreamRequest,
+    Entry, Position, Read, Requester, Selection, Source, StreamAnswer, StreamInput, StreamRequest,
 };
 use crate::topology::Queue;
 
@@ -79,14 +79,27 @@ impl Step<'_, '_> {
 }
 
 pub(super) fn answer(operation: &Operation, answer: StreamAnswer) -> Answer {
-    let Operation::ListMessages { body_bytes, .. } = operation else {
+    let Operation::ListMessages {
+        from,
+        limit,
+        body_bytes,
+        ..
+    } = operation
+    else {
         return Answer::Stream(Box::new(answer));
     };
     let mut page = MessagePage::default();
-    match answer {
+    let selection = Selection {
+        from: from.0,
+        ..Selection::default()
+    };
+    match answer.unpacked(selection) {
         StreamAnswer::Page { entries, next } if !entries.is_empty() => {
-            page.messages = entries.iter().map(|it| listed(it, *body_bytes)).collect();
-            page.next = Some(MessageId(next.offset));
+            let limit = (*limit).clamp(1, PAGE_MESSAGES) as usize;
+            let wanted = entries.iter().take(limit);
+            page.messages = wanted.map(|it| listed(it, *body_bytes)).collect();
+            let next = entries.get(limit).map_or(next.offset, |it| it.offset);
+            page.next = Some(MessageId(next));
         }
         StreamAnswer::Corrupt { first, last } => {
             page.messages.push(WaitingMessage {

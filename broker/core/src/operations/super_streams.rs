@@ -22,7 +22,7 @@ use crate::topology::object_limits::NewObjects;
 
 const ORDER: &str = "x-stream-partition-order";
 /// With this limit and the next one, the rows always fit into one transaction.
-const NEW_PARTITIONS_MAX: usize = 256;
+pub(super) const NEW_PARTITIONS_MAX: usize = 256;
 const ARGUMENTS_BYTES_MAX: usize = 1024;
 /// An exchange with more bindings is not listed, because that would block a connection's thread.
 const BINDINGS_MAX: usize = 4096;

@@ -95,14 +95,14 @@ impl AppliedQuotas {
         self.buckets(rate).for_each(|it| it.1.charge(amount, now));
     }
 
-    /// Returns the charge of one request that never ran.
-    pub(crate) fn refund(&self, rate: Quota) {
-        self.buckets(rate).for_each(|it| it.1.refund());
+    /// Returns the charge of a request that never ran.
+    pub(crate) fn refund(&self, rate: Quota, amount: u64) {
+        self.buckets(rate).for_each(|it| it.1.refund(amount));
     }
 
-    /// Charges a message of this size, which goes to this number of queues.
-    pub(crate) fn charge_publish(&self, bytes: u64, queues: u64, now: Instant) {
-        self.charge(Quota::Messages, 1, now);
+    /// Charges messages that are stored with this size, and go to this number of queues.
+    pub(crate) fn charge_publish(&self, (messages, bytes): (u64, u64), queues: u64, now: Instant) {
+        self.charge(Quota::Messages, messages, now);
         self.charge(Quota::Bytes, bytes, now);
         self.charge_copies(bytes, queues);
     }
@@ -122,16 +122,16 @@ impl AppliedQuotas {
         }
     }
 
-    /// Charges one request to one of [`Quota::RATES`], and returns the time at which it may start.
+    /// Charges a request to one of [`Quota::RATES`], and returns the time at which it may start.
     ///
     /// # Errors
     /// If it would wait for too long. It is not charged then, so retries do not prolong the wait.
-    pub fn reserve(&self, rate: Quota, now: Instant) -> Result<Instant, String> {
+    pub fn reserve(&self, rate: Quota, amount: u64, now: Instant) -> Result<Instant, String> {
         let at = self.ready_at(rate);
         if at > now.plus_millis(WAIT_MILLIS_MAX) {
             return Err(self.rate_text(rate));
         }
-        self.charge(rate, 1, now);
+        self.charge(rate, amount, now);
         Ok(at)
     }
 

@@ -79,9 +79,9 @@ impl Bucket {
         }
     }
 
-    pub(super) fn refund(&self) {
+    pub(super) fn refund(&self, amount: u64) {
         if let Some(nanos) = (SECOND_NANOS * SCALE).checked_div(self.share.load(Relaxed)) {
-            let subtract = |at: u64| Some(at.saturating_sub(nanos));
+            let subtract = |at: u64| Some(at.saturating_sub(nanos.saturating_mul(amount)));
             _ = self.full_at.fetch_update(Relaxed, Relaxed, subtract);
         }
     }

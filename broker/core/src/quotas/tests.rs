@@ -93,7 +93,7 @@ impl Cluster {
                 let applied = &self.nodes[at].applied;
                 if millis.is_multiple_of(*interval) && applied.ready_at(Quota::Messages) <= self.now
                 {
-                    applied.charge_publish(1, 1, self.now);
+                    applied.charge_publish((1, 1), 1, self.now);
                     counts[at] += 1;
                 }
             }
@@ -109,7 +109,7 @@ impl Cluster {
         let mut bytes = 0;
         for node in &self.nodes {
             while node.applied.has_space(Tier::Ordinary) {
-                node.applied.charge_publish(36, 1, self.now);
+                node.applied.charge_publish((1, 36), 1, self.now);
                 bytes += 100;
             }
         }
@@ -182,7 +182,7 @@ fn largest_limits_do_not_overflow() {
         let mut cluster = Cluster::new(2, quota, u64::MAX - 1);
         cluster.nodes[0]
             .applied
-            .charge_publish(1 << 30, 10_000_000, cluster.now);
+            .charge_publish((1, 1 << 30), 10_000_000, cluster.now);
         (0..3).for_each(|_| cluster.end_period(Some(0), true));
         let applied = &cluster.nodes[0].applied;
         assert!(

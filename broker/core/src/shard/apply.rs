@@ -230,7 +230,7 @@ impl Shard {
                 if options.stream.is_some() {
                     let head =
                         command::enqueue_head_len(queues, message.ttl.is_some(), is_dead_letter);
-                    self.append_to_stream(at, message.place, (head, len), time, context);
+                    self.append_to_stream(at, message.place, (head, bytes), time, context);
                     continue;
                 }
                 if options.mqtt_store.is_some() {

@@ -115,6 +115,7 @@ impl Shard {
         self.leader.pending.forget_node(node);
         self.leader.mqtt.forget_node(node, context.now);
         self.leader.late_claims.forget(node);
+        self.leader.members_declared_down(node);
         match &mut self.leader.barrier {
             // The node's holders are removed once all are restored.
             Some(barrier) if barrier.is_restoring() => self.leader.backlog.begin_departure(node),

@@ -51,6 +51,10 @@ pub struct QueueLevels {
     pub changed_at: u64,
     /// For a stream, the largest number of messages that follow a stored consumer offset.
     pub offset_lag: u64,
+    /// For a stream, the most messages that retention has removed before a named consumer's offset
+    /// had passed them.
+    pub missed: u64,
+    pub stored_offsets: u64,
     /// For a stream, the number of blocks in its index.
     pub blocks: u64,
     pub groups: GroupLevels,
@@ -178,6 +182,8 @@ pub struct ShardCounters {
     pub deaths_confirmed: u64,
     /// The `modified` outcomes whose annotations exceeded a limit.
     pub annotations_dropped: u64,
+    /// The messages that retention has removed before all named consumers had processed them.
+    pub stream_messages_missed: u64,
     pub discards: Discards,
 }
 
@@ -189,6 +195,8 @@ impl ShardCounters {
         self.queues_deleted += growth(before.queues_deleted, now.queues_deleted);
         self.deaths_confirmed += growth(before.deaths_confirmed, now.deaths_confirmed);
         self.annotations_dropped += growth(before.annotations_dropped, now.annotations_dropped);
+        self.stream_messages_missed +=
+            growth(before.stream_messages_missed, now.stream_messages_missed);
         for reason in Discard::ALL {
             self.discards[reason] += growth(before.discards[reason], now.discards[reason]);
         }
@@ -356,12 +364,7 @@ fn levels(options: super::ShardOptions, slot: &Slot, statistics: &LeaderStatisti
     let ready = delivery.map_or(all, |it| it.waiting(queue));
     let unacked = delivery.map_or(0, |it| it.unacked());
     let stream = queue.stream();
-    let oldest = stream.and_then(|it| {
-        it.offsets
-            .iter()
-            .map(|(name, offset)| it.lag(name, *offset))
-            .max()
-    });
+    let slowest = stream.and_then(|it| Some((it, it.slowest_offset()?)));
     QueueLevels {
         id: queue.id,
         shard: options.shard,
@@ -390,7 +393,11 @@ fn levels(options: super::ShardOptions, slot: &Slot, statistics: &LeaderStatisti
         groups: delivery
             .and_then(|it| it.group_levels())
             .unwrap_or_default(),
-        offset_lag: oldest.unwrap_or(0),
+        offset_lag: slowest.map_or(0, |(it, offset)| {
+            it.next.saturating_sub(offset.max(it.first()))
+        }),
+        missed: slowest.map_or(0, |(it, offset)| it.first().saturating_sub(offset)),
+        stored_offsets: stream.map_or(0, |it| it.offsets.len() as u64),
         blocks: stream.map_or(0, |it| it.blocks.len() as u64),
     }
 }

@@ -28,6 +28,17 @@ pub(super) struct Handshake {
     /// 0 is no limit.
     pub(super) frame_max: u32,
     pub(super) knows_deliver_v2: bool,
+    pub(super) reads_sub_batches: bool,
+}
+
+/// The protocol does not negotiate compressions. The other known clients lack some of them, or
+/// misread a chunk that has more than one sub-batch.
+fn reads_sub_batches(properties: &[(&str, &str)]) -> bool {
+    let value = |name: &str| properties.iter().find(|it| it.0 == name).map(|it| it.1);
+    matches!(
+        (value("product"), value("platform")),
+        (Some("RabbitMQ Stream"), Some("Java" | "Golang")) | (Some("warren perf"), _)
+    )
 }
 
 /// Encodes properties as the entries of a field table, for statistics and events.
@@ -106,6 +117,7 @@ impl StreamSession {
     }
 
     fn exchange_properties(&mut self, id: u32, properties: &[(&str, &str)]) {
+        self.handshake.reads_sub_batches = reads_sub_batches(properties);
         self.handshake.properties = table_of(properties).into();
         self.client.note_properties(&self.handshake.properties);
         let options = &self.client.options;

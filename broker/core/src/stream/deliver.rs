@@ -4,6 +4,8 @@
 //! - The position advances only with the answer to the one request in flight.
 //! - A subscription holds at most one page, and requests none without credit.
 //! - The offsets of a chunk are consecutive, because clients derive them from the first one.
+//! - A sub-batch is delivered as it is stored only if the client can decompress it, and wants all
+//!   of its messages.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -23,8 +25,9 @@ use crate::endpoint::permissions::FoundQueue;
 use crate::ids::Token;
 use crate::message::MessageParts;
 use crate::message::amqp10::write_verbatim;
+use crate::message::sub_batch::{SUB_BATCHES_SINCE, StoredBatch, is_sub_batch, offsets_of};
 use crate::shard::stream::{
-    Filter, Position, Read, Run, Source, Start, StreamAnswer, StreamRequest,
+    Filter, Position, Read, Run, Selection, Source, Start, StreamAnswer, StreamRequest,
 };
 
 /// Pages start small and then double, because a client decodes a whole chunk before it passes on
@@ -38,8 +41,19 @@ const CHUNK_BYTES_MAX: usize = 2 * PAGE_BYTES_MAX;
 const CONNECTION_BYTES: usize = 4 << 20;
 /// Clients show a chunk's timestamp for all its messages, so a chunk spans at most this time.
 const CHUNK_MILLIS: u64 = 1_000;
+/// A group's member gets one chunk per published batch, as from RabbitMQ. Most clients process the
+/// chunks that they have after their deactivation, while the next member gets the same messages.
+const MEMBER_CHUNK_MILLIS: u64 = 0;
 /// The shortest time between two requests for the end of the stream.
 const END_MILLIS: u64 = 1_000;
+
+/// The chunks that a client can take.
+#[derive(Clone, Copy)]
+struct Shape {
+    frame_max: usize,
+    millis_max: u64,
+    has_sub_batches: bool,
+}
 
 /// The progress of a subscription.
 pub(super) struct Reader {
@@ -54,6 +68,8 @@ pub(super) struct Reader {
     source: Source,
     filter: Option<Arc<Filter>>,
     page: VecDeque<Run>,
+    /// The offset from which the page was requested. Its first sub-batch can begin before that.
+    page_start: u64,
     page_messages: u32,
     /// In chunks.
     credit: u32,
@@ -94,6 +110,7 @@ impl Reader {
             source: Source::Nearest,
             filter: filter.map(Arc::new),
             page: VecDeque::new(),
+            page_start: 0,
             page_messages: FIRST_PAGE_MESSAGES,
             credit: credit.into(),
             delivered: 0,
@@ -102,7 +119,7 @@ impl Reader {
     }
 
     pub(super) fn info(&self, id: u8, is_active_member: Option<bool>) -> SubscriptionInfo {
-        let unwritten = self.page.front().map(|it| it.offset);
+        let unwritten = self.page.front().map(|it| it.offset.max(self.page_start));
         SubscriptionInfo {
             id,
             queue: self.holder.0.id,
@@ -171,6 +188,7 @@ impl Reader {
         let before = self.position.replace(next).map(|it| it.offset);
         self.source = self.source.after_page(before != Some(next.offset));
         self.page = page;
+        self.page_start = before.unwrap_or(0);
         self.page_messages = PAGE_MESSAGES_MAX.min(2 * self.page_messages);
     }
 
@@ -209,15 +227,54 @@ impl Reader {
         }
     }
 
+    fn passes_on(&self, stored: &StoredBatch<'_>, offset: u64, shape: Shape) -> bool {
+        shape.has_sub_batches
+            && self.filter.is_none()
+            && offset >= self.page_start
+            && ChunkWriter::fits(&stored.batch, shape.frame_max)
+    }
+
+    /// Replaces a sub-batch at the front of the page with its messages, unless it is passed on.
+    /// Returns whether it has done that. The error is the answer `Corrupt`.
+    fn unpack_front(&mut self, shape: Shape) -> Result<bool, StreamAnswer> {
+        let needs_unpacking = self.page.front().is_some_and(|run| {
+            let batch = run.front().map(|it| it.1).filter(|it| is_sub_batch(it));
+            let passes = |it| self.passes_on(&it, run.offset, shape);
+            batch.is_some_and(|it| !StoredBatch::decode(it).is_some_and(passes))
+        });
+        let Some(mut run) = self.page.front().filter(|_| needs_unpacking).cloned() else {
+            return Ok(false);
+        };
+        let Some(entry) = run.take_front() else {
+            return Ok(false);
+        };
+        let (messages, rest) = entry.unpack(Selection {
+            from: self.page_start,
+            filter: self.filter.as_deref(),
+            now: 0,
+        })?;
+        self.page.pop_front();
+        if rest.is_some() {
+            self.position = rest;
+            self.page.clear();
+        } else if run.offset < run.end {
+            self.page.push_front(run);
+        }
+        for message in messages.into_iter().rev() {
+            self.page.push_front(message.into());
+        }
+        Ok(true)
+    }
+
     /// Writes the next chunk of the page, and returns its number of messages.
-    fn write_chunk(&mut self, id: u8, frame_max: usize, out: &mut BytesMut) -> u64 {
+    fn write_chunk(&mut self, id: u8, shape: Shape, out: &mut BytesMut) -> u64 {
         let (Some(first), Some(last)) = (self.page.front(), self.page.back()) else {
             return 0;
         };
         let offset = first.offset;
         let Some((first_time, ..)) = first.front() else {
             // The replica examines the messages of a small page, and so reports the corruption.
-            self.position = Some(Position::new(offset, Time(0)));
+            self.position = Some(Position::new(offset.max(self.page_start), Time(0)));
             self.page_messages = FIRST_PAGE_MESSAGES;
             self.page.clear();
             return 0;
@@ -228,20 +285,34 @@ impl Reader {
         let mut bytes = 0;
         while count < u64::from(PAGE_MESSAGES_MAX)
             && bytes < CHUNK_BYTES_MAX
-            && let Some(run) = self.page.front_mut()
+            && let Some(run) = self.page.front()
             && let Some((time, message, size)) = run.front()
+            && run.offset == offset + count
+            && time.0.saturating_sub(first_time.0) <= shape.millis_max
         {
-            let belongs =
-                run.offset == offset + count && time.0.saturating_sub(first_time.0) <= CHUNK_MILLIS;
-            // A session has encoded the message, so this cannot fail.
-            let parts = MessageParts::decode(message).unwrap_or_default();
-            if !belongs || !chunk.push(frame_max, |out| write_verbatim(&parts, out)) {
+            let added = if is_sub_batch(message) {
+                let stored = StoredBatch::decode(message);
+                let Some(stored) = stored.filter(|it| self.passes_on(it, run.offset, shape)) else {
+                    match self.unpack_front(shape) {
+                        Ok(true) => continue,
+                        _ => break,
+                    }
+                };
+                let is_added = chunk.push_sub_batch(shape.frame_max, stored.batch);
+                is_added.then(|| (offsets_of(message), stored.batch.size_max()))
+            } else {
+                // A session has encoded the message, so this cannot fail.
+                let parts = MessageParts::decode(message).unwrap_or_default();
+                let is_added = chunk.push(shape.frame_max, |out| write_verbatim(&parts, out));
+                is_added.then_some((1, size))
+            };
+            let (Some((messages, plain_bytes)), Some(run)) = (added, self.page.front_mut()) else {
                 break;
-            }
-            count += 1;
-            bytes += size;
-            run.advance(size);
-            if run.offset == run.end {
+            };
+            count += u64::from(messages);
+            bytes += plain_bytes;
+            run.advance(messages, size);
+            if run.offset >= run.end {
                 self.page.pop_front();
             }
         }
@@ -268,8 +339,15 @@ impl StreamSession {
         }
     }
 
+    /// Whether chunks may differ from those of 0.5.0, which had only the selected single messages.
+    pub(super) fn has_published_chunks(&self, cx: &StepContext<'_, '_>) -> bool {
+        let is_new = || cx.env.topology.initial_version() >= SUB_BATCHES_SINCE;
+        self.options.published_chunks.unwrap_or_else(is_new)
+    }
+
     /// Serves the subscriptions in turn, one chunk at a time, while the outbox has space.
     pub(super) fn deliver(&mut self, cx: &mut StepContext<'_, '_>) {
+        let has_sub_batches = self.handshake.reads_sub_batches && self.has_published_chunks(cx);
         let client = &mut self.client;
         let page_bytes = PAGE_BYTES_MAX.min(CONNECTION_BYTES / self.subscriptions.len().max(1));
         let frame_max = match self.handshake.frame_max {
@@ -291,8 +369,29 @@ impl StreamSession {
             if !state.reader.page.is_empty() && !state.check_lease(&mut client.endpoint, cx) {
                 continue;
             }
+            let shape = Shape {
+                frame_max,
+                millis_max: match state.membership {
+                    Some(_) => MEMBER_CHUNK_MILLIS,
+                    None => CHUNK_MILLIS,
+                },
+                has_sub_batches,
+            };
             let reader = &mut state.reader;
-            if let count @ 1.. = reader.write_chunk(id, frame_max, client.out()) {
+            match reader.unpack_front(shape) {
+                Ok(false) => {}
+                // The filter may have left nothing, and another sub-batch may follow.
+                Ok(true) => {
+                    self.ready.push_front(id);
+                    continue;
+                }
+                Err(corrupt) => {
+                    let queue = state.queue.id;
+                    self.remove_subscription(id, Code::PRECONDITION_FAILED, cx);
+                    return self.close_for(queue, &corrupt, cx);
+                }
+            }
+            if let count @ 1.. = reader.write_chunk(id, shape, client.out()) {
                 let consumers = &mut self.channel.consumers;
                 let queue = (reader.holder.0.id, QueueKind::Stream);
                 consumers.count_deliveries(queue, Count::DeliverNoAck, count, 0);

@@ -22,7 +22,9 @@ const NUMBERS: [&str; 4] = [
     "initial-cluster-size",
 ];
 const ARGUMENTS_MAX: usize = 32;
-/// The leader of a stream that does not exist.
+/// It bounds a response, which repeats the replicas for each stream.
+const LISTED_NODES_MAX: usize = 16;
+/// The leader of a stream that does not exist or is unavailable.
 const NO_BROKER: u16 = u16::MAX;
 
 /// A request that changes definitions. Reading pauses until it has its response.
@@ -212,7 +214,7 @@ impl StreamSession {
         }
     }
 
-    /// Names this node's advertised address as the leader of every stream, and no replicas.
+    /// Names this node's advertised address as the leader of every stream, and as its replicas.
     pub(super) fn metadata(
         &mut self,
         id: u32,
@@ -220,15 +222,20 @@ impl StreamSession {
         cx: &mut StepContext<'_, '_>,
     ) -> Result<(), Stop> {
         pass(self.client.may_start_request(&[], cx))?;
+        // An address resolver makes (3 + replicas)² attempts to reach the node that is named.
+        let nodes = cx.env.shards.nodes().clamp(1, LISTED_NODES_MAX) as u16;
         let streams = names.iter().map(|&name| match self.find_stream(name, cx) {
-            Some(_) => (name, Code::OK, 0, Vec::new()),
+            Some(it) if cx.env.shards.is_available(it.shard) => {
+                (name, Code::OK, 0, (1..nodes).collect())
+            }
+            Some(_) => (name, Code::STREAM_UNAVAILABLE, NO_BROKER, Vec::new()),
             None => (name, Code::NO_STREAM, NO_BROKER, Vec::new()),
         });
         let streams = streams.collect();
-        let brokers = vec![(0, &*self.options.host, u32::from(self.options.port))];
+        let broker = |number| (number, &*self.options.host, u32::from(self.options.port));
         ServerFrame::Metadata {
             id,
-            brokers,
+            brokers: (0..nodes).map(broker).collect(),
             streams,
         }
         .encode(self.client.out());

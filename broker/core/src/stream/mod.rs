@@ -4,6 +4,7 @@
 //! the connection. Its response may therefore follow those of later requests.
 
 mod connect;
+mod deadlines;
 mod deliver;
 mod groups;
 mod input;
@@ -25,6 +26,7 @@ use warren_cluster_core::ids::Instant;
 use warren_protocol::stream::{Code, HEARTBEAT};
 
 use self::connect::Handshake;
+use self::deadlines::Awaited;
 use self::manage::Change;
 use self::publish::{Publisher, Scratch};
 use self::requests::Pending;
@@ -67,6 +69,8 @@ pub struct StreamSession {
     published_entries: usize,
     /// A `Publish` frame has arrived before the response to its named publisher's declaration.
     awaits_registration: bool,
+    /// A publisher has too many unconfirmed bytes in sub-batches.
+    awaits_confirms: bool,
     scratch: Option<Box<Scratch>>,
     subscriptions: BTreeMap<u8, Box<Subscription>>,
     /// The id and the stream of a member that a repeated `Subscribe` has ended, until the next one.
@@ -77,6 +81,8 @@ pub struct StreamSession {
     updates: BTreeMap<u32, (Instant, u8)>,
     next_update: u32,
     pending: BTreeMap<Token, Pending>,
+    /// The requests that need a response, oldest first. Later ones may have been answered.
+    deadlines: VecDeque<(Instant, Awaited)>,
     /// The requests that report the deletion of the publishers' streams.
     watches: BTreeMap<QueueId, Token>,
     change: Option<Box<Change>>,
@@ -98,6 +104,7 @@ impl StreamSession {
             interrupted: BTreeMap::new(),
             published_entries: 0,
             awaits_registration: false,
+            awaits_confirms: false,
             scratch: None,
             subscriptions: BTreeMap::new(),
             repeated_member: None,
@@ -105,6 +112,7 @@ impl StreamSession {
             updates: BTreeMap::new(),
             next_update: 0,
             pending: BTreeMap::new(),
+            deadlines: VecDeque::new(),
             watches: BTreeMap::new(),
             change: None,
             failure: None,
@@ -199,6 +207,7 @@ impl Handler for StreamSession {
         if let Some(publisher) = self.publishers.get_mut(&(run.channel as u8)) {
             publisher.batch_done(run, is_refused);
         }
+        self.awaits_confirms = false;
     }
 
     fn effect(&mut self, effect: Effect, cx: &mut StepContext<'_, '_>) {
@@ -241,7 +250,9 @@ impl Handler for StreamSession {
         self.subscriptions.clear();
         self.updates.clear();
         self.pending.clear();
+        self.deadlines.clear();
         self.awaits_registration = false;
+        self.awaits_confirms = false;
         self.watches.clear();
         self.channel.release(&mut self.client, cx);
     }
@@ -250,17 +261,25 @@ impl Handler for StreamSession {
         self.change.is_some() || self.awaits_registration || self.pending.len() >= PENDING_MAX
     }
 
+    fn holds_publishes(&self) -> bool {
+        self.awaits_confirms
+    }
+
     /// The response to a close therefore means that the earlier offsets are stored.
     fn is_busy(&self) -> bool {
-        !self.pending.is_empty()
+        self.pending
+            .values()
+            .any(|it| !matches!(it, Pending::Refused))
     }
 
     fn deadline(&self) -> Option<Instant> {
-        self.updates.values().map(|it| it.0).min()
+        let request = self.deadlines.front().map(|it| it.0);
+        self.updates.values().map(|it| it.0).chain(request).min()
     }
 
     fn poll(&mut self, cx: &mut StepContext<'_, '_>) {
         self.expire_updates(cx);
+        self.expire_requests(cx);
     }
 
     fn drained(&mut self, cx: &mut StepContext<'_, '_>) {

@@ -24,7 +24,7 @@ pub(super) struct Registration {
     publisher: u8,
     incarnation: u32,
     sent: Instant,
-    declaration: Option<Request>,
+    pub(super) declaration: Option<Request>,
 }
 
 impl Publisher {
@@ -81,6 +81,7 @@ impl StreamSession {
         let code = match answer {
             StreamAnswer::Number(_) => Code::OK,
             StreamAnswer::Gone => Code::NO_STREAM,
+            StreamAnswer::Unchanged => Code::STREAM_UNAVAILABLE,
             _ => Code::PRECONDITION_FAILED,
         };
         let state = self.publishers.get_mut(&registration.publisher);

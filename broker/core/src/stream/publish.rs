@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use warren_cluster_core::broken;
 use warren_cluster_core::ids::Instant;
-use warren_protocol::stream::{Code, DecodeError, Entry, ServerFrame};
+use warren_protocol::stream::{Code, DecodeError, Entry, ServerFrame, Unpacked};
 
 use super::StreamSession;
 use super::respond::{Request, Stop, count_error, pass, require};
@@ -17,22 +17,25 @@ use crate::auth::access::{Access, Resource};
 use crate::client::{Client, Lifecycle as _, Need, PublisherInfo};
 use crate::definitions::limits::NAME_BYTES_MAX;
 use crate::dispatch::publish::ConfirmRun;
+use crate::endpoint::Endpoint;
 use crate::endpoint::context::StepContext;
 use crate::endpoint::flow::quotas::Stores;
 use crate::endpoint::permissions::FoundQueue;
+use crate::endpoint::producer::Producer;
 use crate::endpoint::producer::accounting::Fate;
 use crate::endpoint::producer::confirms::{Confirm, ConfirmTracker};
 use crate::endpoint::rejections::Rejection;
 use crate::ids::QueueId;
-use crate::message::MessageParts;
 use crate::message::amqp10::VerbatimBuffers;
+use crate::message::sub_batch::{SUB_BATCH_BYTES_MAX, SUB_BATCHES_SINCE, StoredBatch};
 use crate::shard::stream::AppendBuilder;
 use crate::topology::Destination;
 
 /// A command takes no further entry once it has this size.
 const COMMAND_BYTES: usize = 256 << 10;
-/// The maximum size of a decompressed sub-batch. `max_message_size` applies too.
-const SUB_BATCH_BYTES_MAX: u64 = 8 << 20;
+/// A publisher waits while its unconfirmed sub-batches have this size after decompression. A small
+/// frame could otherwise keep the connection's thread busy for seconds.
+const DECOMPRESSED_BYTES_MAX: usize = 8 << 20;
 
 /// A publishing id, a filter value and their entry.
 type Published<'a> = (u64, &'a str, Entry<'a>);
@@ -50,6 +53,8 @@ pub(super) struct Publisher {
     /// The results of the commands, each of which has one number.
     results: ConfirmTracker,
     in_flight: VecDeque<Sent>,
+    /// The sum over `in_flight`.
+    decompressed_bytes: usize,
     confirmed: u64,
     errored: u64,
     /// The request that deletes the publisher after its last confirm.
@@ -61,6 +66,7 @@ pub(super) struct Publisher {
 struct Sent {
     ids: Vec<u64>,
     messages: u64,
+    decompressed_bytes: usize,
     /// The highest id in this command and in those that were in flight when it was sent.
     highest: Option<u64>,
 }
@@ -73,37 +79,61 @@ pub(super) struct Scratch {
 }
 
 impl Scratch {
-    /// Adds the messages of an entry to the command, and returns their number.
+    /// Adds an entry to the command, and returns its number of messages.
     #[inline]
     fn add(
         &mut self,
         (_, filter_value, entry): Published<'_>,
-        stream: &str,
-        size_max: u64,
-        mut count: impl FnMut(&MessageParts<'_>),
+        publisher: &Publisher,
+        (producer, endpoint): (&mut Producer, &mut Endpoint),
+        cx: &mut StepContext<'_, '_>,
     ) -> Result<u64, DecodeError> {
+        let routing_key = publisher.stream.as_bytes();
+        let found = [publisher.destination()];
+        let stores_sub_batches = cx.env.topology.cluster_version() >= SUB_BATCHES_SINCE;
         let mut add = |message: &[u8]| {
             let mut parts = self.message.fill(message, filter_value);
-            parts.routing_key = stream.as_bytes();
-            count(&parts);
+            parts.routing_key = routing_key;
+            producer.account(&parts, Fate::Queues(&found), endpoint, cx);
             self.command.add(&parts);
         };
-        match entry {
+        let batch = match entry {
             Entry::Message(message) => {
                 add(message);
-                Ok(1)
+                return Ok(1);
             }
-            // The value would be stored with each of up to 65,535 messages.
             Entry::SubBatch(_) if !filter_value.is_empty() => {
-                Err(DecodeError::Malformed("a sub-batch has a filter value"))
+                return Err(DecodeError::Malformed("a sub-batch has a filter value"));
             }
-            Entry::SubBatch(batch) => {
-                let mut buffer = Vec::new();
-                let limit = size_max.min(SUB_BATCH_BYTES_MAX) as usize;
-                batch.unpack(limit, &mut buffer)?.into_iter().for_each(add);
-                Ok(batch.messages.into())
-            }
+            Entry::SubBatch(batch) => batch,
+        };
+        // This also checks a sub-batch that is stored compressed, so that it stops no reader.
+        let mut buffer = Vec::new();
+        let Unpacked { messages, exact } = batch.examine(SUB_BATCH_BYTES_MAX, &mut buffer)?;
+        if let Some(batch) = exact.filter(|_| stores_sub_batches) {
+            let stored = StoredBatch { routing_key, batch };
+            producer.account_sub_batch((&stored, &messages), found[0], endpoint, cx);
+            self.command.add_sub_batch(&stored);
+        } else {
+            messages.into_iter().for_each(add);
         }
+        Ok(batch.messages.into())
+    }
+}
+
+/// The error is the reason for refusing the entry.
+#[inline]
+fn check_size(entry: Entry<'_>, endpoint: &Endpoint) -> Result<(), String> {
+    let size = match entry {
+        Entry::Message(it) => return endpoint.check_size(it.len() as u64).map_err(|it| it.text),
+        Entry::SubBatch(it) => u64::from(it.size),
+    };
+    let limit = (SUB_BATCH_BYTES_MAX as u64).min(endpoint.options.max_message_size);
+    match size <= limit {
+        true => Ok(()),
+        false => Err(format!(
+            "a decompressed sub-batch of {size} bytes exceeds the limit of {limit} bytes"
+        )),
     }
 }
 
@@ -156,6 +186,7 @@ impl Publisher {
     ) {
         let after = self.in_flight.back().and_then(|it| it.highest);
         sent.highest = after.max(sent.ids.iter().copied().max());
+        self.decompressed_bytes += sent.decompressed_bytes;
         self.in_flight.push_back(sent);
         let run = ConfirmRun {
             channel: id.into(),
@@ -191,7 +222,7 @@ impl StreamSession {
         (name, stream): (&str, &str),
         cx: &mut StepContext<'_, '_>,
     ) -> Result<(), Stop> {
-        let queue = self.permitted_stream(Access::Write, stream, cx)?;
+        let queue = self.available_stream(Access::Write, stream, cx)?;
         require(name.len() <= NAME_BYTES_MAX)?;
         let is_repeated = self.remove_abandoned(id, queue.id, name);
         require(!self.publishers.contains_key(&id))?;
@@ -210,6 +241,7 @@ impl StreamSession {
             incarnation: self.client.incarnation(),
             results: ConfirmTracker::default(),
             in_flight: VecDeque::new(),
+            decompressed_bytes: 0,
             confirmed: 0,
             errored: 0,
             deletion: None,
@@ -313,6 +345,10 @@ impl StreamSession {
         id: u8,
         cx: &mut StepContext<'_, '_>,
     ) -> Result<Option<(Code, String)>, Stop> {
+        let is_ahead = |it: &Publisher| it.decompressed_bytes >= DECOMPRESSED_BYTES_MAX;
+        if self.publishers.get(&id).is_some_and(|it| is_ahead(it)) {
+            self.confirm(cx);
+        }
         let client = &mut self.client;
         let Some(publisher) = self.publishers.get(&id).filter(|it| it.deletion.is_none()) else {
             return Ok(Some((
@@ -320,8 +356,9 @@ impl StreamSession {
                 format!("publisher {id} does not exist"),
             )));
         };
-        if publisher.registered_at.is_none() && !publisher.name.is_empty() {
-            self.awaits_registration = true;
+        self.awaits_registration = publisher.registered_at.is_none() && !publisher.name.is_empty();
+        self.awaits_confirms = is_ahead(publisher);
+        if self.awaits_registration || self.awaits_confirms {
             return Err(Stop::Later);
         }
         if client.endpoint.must_block_content(cx) || publisher.is_over_quota(client, cx.now) {
@@ -358,32 +395,31 @@ impl StreamSession {
         let client = &mut self.client;
         let producer = &mut self.channel.producer;
         let scratch = self.scratch.get_or_insert_default();
-        let size_max = client.endpoint.options.max_message_size;
-        let found = [publisher.destination()];
         let mut sent = Sent::default();
         let mut refusal = None;
         while scratch.command.bytes() < COMMAND_BYTES
+            && sent.decompressed_bytes < DECOMPRESSED_BYTES_MAX
             && !publisher.is_over_quota(client, cx.now)
             && let Some(entry) = entries.next()
         {
             self.published_entries += 1;
-            if let Entry::Message(message) = entry.2
-                && let Err(error) = client.endpoint.check_size(message.len() as u64)
-            {
+            if let Err(reason) = check_size(entry.2, &client.endpoint) {
                 client
                     .endpoint
-                    .count_rejected(Rejection::Invalid, 1, &error.text);
+                    .count_rejected(Rejection::Invalid, 1, &reason);
                 publisher.errored += 1;
                 write_errors(id, [entry.0], Code::PRECONDITION_FAILED, client);
                 if publisher.name.is_empty() {
                     continue;
                 }
-                refusal = Some((Code::PRECONDITION_FAILED, error.text));
+                refusal = Some((Code::PRECONDITION_FAILED, reason));
                 break;
             }
-            sent.messages += scratch.add(entry, &publisher.stream, size_max, |parts| {
-                producer.account(parts, Fate::Queues(&found), &mut client.endpoint, cx);
-            })?;
+            let accounts = (&mut *producer, &mut client.endpoint);
+            sent.messages += scratch.add(entry, publisher, accounts, cx)?;
+            if let Entry::SubBatch(batch) = entry.2 {
+                sent.decompressed_bytes += batch.size_max();
+            }
             sent.ids.push(entry.0);
             if !publisher.name.is_empty() {
                 scratch.command.end_entry(entry.0);
@@ -409,8 +445,10 @@ impl StreamSession {
                 continue;
             }
             while let Some((_, result)) = state.results.pop_in_order()
-                && let Some(Sent { ids, messages, .. }) = state.in_flight.pop_front()
+                && let Some(sent) = state.in_flight.pop_front()
             {
+                let Sent { ids, messages, .. } = sent;
+                state.decompressed_bytes -= sent.decompressed_bytes;
                 if result == Confirm::Stored {
                     state.confirmed += messages;
                     self.channel.producer.count_confirms(messages);

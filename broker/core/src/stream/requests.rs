@@ -5,8 +5,9 @@
 use bytes::Bytes;
 use warren_protocol::stream::{Code, ServerFrame, key};
 
+use super::deadlines::Awaited;
 use super::names::Registration;
-use super::respond::{Request, Stop, pass, require};
+use super::respond::{Request, Stop, count_error, pass, require};
 use super::{CHANNEL, StreamSession};
 use crate::auth::access::{Access, Resource};
 use crate::client::Need;
@@ -23,7 +24,9 @@ use crate::shard::stream::{StreamAnswer, StreamRequest, Summary};
 pub(super) enum Pending {
     Response(Request),
     Registration(Registration),
-    StoreOffset(QueueId),
+    StoreOffset,
+    /// The request has missed its deadline, and its client has an error.
+    Refused,
 }
 
 /// Sends a request for the consumer with this holder number, or for none with 0.
@@ -55,6 +58,20 @@ impl StreamSession {
             .ok_or(Stop::Refused(Code::NO_STREAM))
     }
 
+    /// Like [`Self::permitted_stream`], but also refuses a stream whose shard has no majority.
+    pub(super) fn available_stream(
+        &mut self,
+        access: Access,
+        name: &str,
+        cx: &mut StepContext<'_, '_>,
+    ) -> Result<FoundQueue, Stop> {
+        let queue = self.permitted_stream(access, name, cx)?;
+        let is_available = cx.env.shards.is_available(queue.shard);
+        is_available
+            .then_some(queue)
+            .ok_or(Stop::Refused(Code::STREAM_UNAVAILABLE))
+    }
+
     pub(super) fn find_stream(&self, name: &str, cx: &StepContext<'_, '_>) -> Option<FoundQueue> {
         let found = self.client.endpoint.find_queue(cx, name.as_bytes());
         found.ok().filter(|it| it.is_stream)
@@ -69,6 +86,14 @@ impl StreamSession {
     ) {
         let token = ask(&mut self.client.endpoint, (queue, 0), request, cx);
         self.pending.insert(token, pending);
+        let may_refuse = match pending {
+            Pending::Response(it) => it.key == key::STATS,
+            Pending::Registration(it) => it.declaration.is_some(),
+            Pending::StoreOffset | Pending::Refused => false,
+        };
+        if may_refuse {
+            self.set_deadline(Awaited::Pending(token), cx.now);
+        }
     }
 
     /// Requests a stored offset, a producer's sequence or the stream's statistics.
@@ -79,7 +104,10 @@ impl StreamSession {
         stream: &str,
         cx: &mut StepContext<'_, '_>,
     ) -> Result<(), Stop> {
-        let queue = self.permitted_stream(Access::Read, stream, cx)?;
+        let queue = match request.key {
+            key::STATS => self.available_stream(Access::Read, stream, cx)?,
+            _ => self.permitted_stream(Access::Read, stream, cx)?,
+        };
         require(name.len() <= NAME_BYTES_MAX)?;
         let name = Bytes::copy_from_slice(name.as_bytes());
         let query = match request.key {
@@ -126,7 +154,7 @@ impl StreamSession {
             name: Bytes::copy_from_slice(name.as_bytes()),
             offset: Some(offset.wrapping_add(1)),
         };
-        self.send_request(queue, store, Pending::StoreOffset(queue.id), cx);
+        self.send_request(queue, store, Pending::StoreOffset, cx);
         Ok(())
     }
 
@@ -145,11 +173,12 @@ impl StreamSession {
     ) {
         match self.pending.remove(&token) {
             Some(Pending::Response(request)) => self.forward_answer(request, answer),
-            Some(Pending::StoreOffset(queue)) if *answer == StreamAnswer::TooManyOffsets => {
-                self.close_for(queue, answer, cx);
+            // The stream is reported as a problem. A close would end the client's producers too.
+            Some(Pending::StoreOffset) if *answer == StreamAnswer::TooManyOffsets => {
+                count_error(&mut self.client, Code::PRECONDITION_FAILED, 1);
             }
             Some(Pending::Registration(it)) => self.name_registered(it, answer, cx),
-            Some(Pending::StoreOffset(_)) => {}
+            Some(Pending::StoreOffset | Pending::Refused) => {}
             None => self.watch_ended(token, *answer == StreamAnswer::Gone, cx),
         }
     }
@@ -184,6 +213,7 @@ impl StreamSession {
         let code = Code::OK;
         match (request.key, answer) {
             (_, StreamAnswer::Gone) => self.respond(request, Code::NO_STREAM),
+            (_, StreamAnswer::Unchanged) => self.respond(request, Code::STREAM_UNAVAILABLE),
             (_, StreamAnswer::TooManyProducers) => self.respond(request, Code::PRECONDITION_FAILED),
             (key::QUERY_OFFSET, &StreamAnswer::Number(Some(next @ 1..))) => {
                 let offset = next - 1;
@@ -201,7 +231,7 @@ impl StreamSession {
         }
     }
 
-    /// Closes the connection for the answer `Corrupt` or `TooManyOffsets`.
+    /// Closes the connection for the answer `Corrupt`.
     pub(super) fn close_for(
         &mut self,
         queue: QueueId,
@@ -220,6 +250,7 @@ impl StreamSession {
     /// stream still exists, and sends its unconfirmed messages again.
     pub(super) fn end_stream(&mut self, queue: QueueId, cx: &mut StepContext<'_, '_>) {
         let mut name = None;
+        self.awaits_confirms = false;
         let publishers =
             Vec::from_iter(self.publishers.extract_if(.., |_, it| it.queue.id == queue));
         for (id, publisher) in publishers {

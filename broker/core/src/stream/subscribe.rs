@@ -9,6 +9,7 @@ use warren_protocol::stream::{Code, OffsetSpec};
 
 use super::StreamSession;
 use super::connect::table_of;
+use super::deadlines::Awaited;
 use super::deliver::Reader;
 use super::groups::Lease;
 use super::requests::ask;
@@ -30,7 +31,7 @@ pub(super) struct Subscription {
     /// The consumer's holder number.
     pub(super) number: u32,
     /// The `Subscribe` request, until it has its response.
-    request: Option<Request>,
+    pub(super) request: Option<Request>,
     /// The token of the attach request, and later of the request for a new role.
     pub(super) awaited: Option<Token>,
     pub(super) membership: Option<Membership>,
@@ -66,7 +67,7 @@ impl StreamSession {
         properties: &[(&str, &str)],
         cx: &mut StepContext<'_, '_>,
     ) -> Result<(), Stop> {
-        let queue = self.permitted_stream(Access::Read, stream, cx)?;
+        let queue = self.available_stream(Access::Read, stream, cx)?;
         self.claim_subscription_id(id, queue.id, cx)?;
         let table = table_of(properties);
         require(start != OffsetSpec::None && table.len() <= PROPERTIES_BYTES_MAX)?;
@@ -78,7 +79,8 @@ impl StreamSession {
         endpoint
             .holders
             .keep_arguments(number, Table::from_raw(&table));
-        let mut reader = Reader::new((queue, number), start, credit, filter(properties));
+        let filter = filter(properties).map(|it| it.filling_gaps(self.has_published_chunks(cx)));
+        let mut reader = Reader::new((queue, number), start, credit, filter);
         if self.handshake.knows_deliver_v2 {
             reader.track_end(cx.now);
         }
@@ -93,6 +95,7 @@ impl StreamSession {
             reader,
         };
         self.subscriptions.insert(id, Box::new(subscription));
+        self.set_deadline(Awaited::Subscription(id, number), cx.now);
         Ok(())
     }
 

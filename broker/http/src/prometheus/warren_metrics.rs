@@ -28,6 +28,11 @@ pub(super) fn write(scrape: &Scrape, text: &mut Text<'_>) {
 }
 
 fn streams(scrape: &Scrape, text: &mut Text<'_>) {
+    text.begin(counter(
+        "stream_messages_missed_total",
+        "Messages that retention removed before all named consumers had processed them.",
+    ));
+    text.sample(&[], scrape.snapshot.shards.stream_messages_missed);
     text.begin(gauge(
         "stream_offset_lag",
         "Messages that the slowest named consumer of a stream has not processed.",

@@ -43,6 +43,16 @@ pub trait QueueShards {
         Vec::new()
     }
 
+    /// Whether this node can reach a majority of the shard's voters.
+    fn is_available(&self, _shard: ShardId) -> bool {
+        true
+    }
+
+    /// The number of the cluster's nodes.
+    fn nodes(&self) -> usize {
+        1
+    }
+
     /// Whether a queue without a leader locator is placed on the declaring node.
     fn is_local_by_default(&self) -> bool {
         false

@@ -8,6 +8,9 @@ pub struct StreamOptions {
     pub heartbeat: u32,
     /// The time in which a consumer must respond to its activation or deactivation.
     pub handover_millis: u64,
+    /// Whether chunks may contain sub-batches, and messages that a filter does not select. `None`
+    /// leaves that to the version with which the cluster was created.
+    pub published_chunks: Option<bool>,
     /// The host and the port to which clients are told to connect, for every stream.
     pub host: String,
     pub port: u16,
@@ -19,6 +22,7 @@ impl Default for StreamOptions {
             frame_max: 1 << 20,
             heartbeat: 60,
             handover_millis: 30_000,
+            published_chunks: None,
             host: "localhost".to_owned(),
             port: 5552,
         }

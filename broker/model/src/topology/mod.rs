@@ -364,6 +364,12 @@ impl Topology {
         self.cluster_version.max(Self::VERSION_MIN)
     }
 
+    /// The version with which the cluster was created, or 0 if that is below 5.
+    #[must_use]
+    pub fn initial_version(&self) -> u32 {
+        self.initial_version.0
+    }
+
     /// Whether the cluster's row has arrived.
     #[must_use]
     pub fn has_cluster_version(&self) -> bool {

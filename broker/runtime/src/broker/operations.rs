@@ -525,6 +525,15 @@ impl QueueShards for Broker {
             .collect()
     }
 
+    fn is_available(&self, shard: ShardId) -> bool {
+        self.lane().reaches_majority(shard)
+    }
+
+    fn nodes(&self) -> usize {
+        let cluster = self.cluster.get();
+        cluster.map_or(1, |it| it.directory().nodes.len())
+    }
+
     fn is_local_by_default(&self) -> bool {
         self.config().channels.queues_are_client_local
     }

@@ -68,7 +68,7 @@ checks! {
          and run `warren parameter set NAME true`.";
     AMQP_TLS "amqp-tls" "security" ERROR
         "Configure listeners.ssl and ssl_options, and set listeners.tcp to `none`. Do the same for \
-         the listeners of MQTT and STOMP. With the Helm chart, set tls.enabled=true instead.";
+         the listeners of the other protocols. With the Helm chart, set tls.enabled=true instead.";
     HTTP_TLS "http-tls" "security" ERROR
         "Configure management.ssl, and set management.tcp.ip to 127.0.0.1. With the Helm chart, \
          set tls.enabled=true instead.";

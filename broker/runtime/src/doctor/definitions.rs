@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use warren_broker_core::auth::identity::ADMINISTRATOR;
 use warren_broker_core::auth::password;
-use warren_broker_core::definitions::OptionalCheck;
+use warren_broker_core::definitions::{OptionalCheck, QueueKind};
 use warren_broker_core::endpoint::counters::Count;
 use warren_broker_core::ids::QueueId;
 use warren_broker_core::topology::{TopicPermission, Topology};
@@ -192,7 +192,8 @@ fn check_clients<'a>(view: &'a View, groups: &mut Groups<'a>) {
         let is_kept = |id| {
             view.topology
                 .queue(QueueId(id))
-                .is_some_and(|it| it.is_kept())
+                // A stream keeps its messages, and its own protocol has no acknowledgements.
+                .is_some_and(|it| it.is_kept() && it.row.kind != QueueKind::Stream)
         };
         if consumers().any(|it| it.auto_ack && is_kept(it.queue)) {
             add(

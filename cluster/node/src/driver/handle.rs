@@ -298,6 +298,13 @@ where
         self.shared().peers.reachable.borrow().contains(&node)
     }
 
+    /// Whether this node can reach a majority of the shard's voters.
+    #[must_use]
+    pub fn reaches_majority(&self, shard: ShardId) -> bool {
+        let directory = self.shared().peers.directory.borrow().clone();
+        directory.has_majority(shard, |node| node == self.node() || self.has_link_to(node))
+    }
+
     /// The queue shards whose majority this node can reach, with their voters. The intended leader
     /// comes first.
     #[must_use]

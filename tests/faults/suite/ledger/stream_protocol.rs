@@ -2,8 +2,8 @@
 
 use std::sync::{Arc, Mutex};
 
-use anyhow::Result;
-use warren_protocol::stream::{ClientFrame, Entry, OffsetSpec};
+use anyhow::{Context as _, Result};
+use warren_protocol::stream::{ClientFrame, Compression, Entry, OffsetSpec, SubBatch};
 
 use super::amqp::Publishing;
 use super::clients::{Connect, Consumer, Endpoint, Publisher, Verdict};
@@ -25,7 +25,10 @@ type Messages = Vec<(u64, Vec<u8>)>;
 fn stream_to_amqp(it: &mut Builder<'_>) {
     let stream = it.stream(Home, "stream");
     it.stream_outlet(Home, &stream);
-    let connect: Connect<dyn Publisher> = Box::new(move |node| publisher(node, &stream));
+    let connect: Connect<dyn Publisher> = Box::new(move |node| {
+        let client = Client::publisher(node.address("stream")?, &stream, "")?;
+        Ok(Box::new(Compressor(client)))
+    });
     it.publisher(Home, connect);
 }
 
@@ -68,6 +71,30 @@ impl Publisher for Client {
         let encoded = Vec::from_iter(messages.iter().map(|it| (it.0, message(&it.1))));
         let entries = encoded.iter().map(|it| (it.0, Entry::Message(&it.1)));
         self.publish_entries(entries.collect(), answer)
+    }
+}
+
+/// A publisher that sends half of its batches as one sub-batch each.
+struct Compressor(Client);
+
+impl Publisher for Compressor {
+    fn publish(
+        &mut self,
+        messages: &[(u64, Vec<u8>)],
+        answer: &mut dyn FnMut(u64, bool),
+    ) -> Result<()> {
+        if messages.first().is_none_or(|it| it.0.is_multiple_of(2)) {
+            return self.0.publish(messages, answer);
+        }
+        let encoded = Vec::from_iter(messages.iter().map(|it| message(&it.1)));
+        let encoded = Vec::from_iter(encoded.iter().map(|it| &it[..]));
+        let mut buffer = Vec::new();
+        let batch = SubBatch::pack(Compression::Lz4, &encoded, &mut buffer);
+        let entry = Entry::SubBatch(batch.context("the messages do not fit into a sub-batch")?);
+        self.0
+            .publish_entries(vec![(0, entry)], &mut |_, is_confirmed| {
+                messages.iter().for_each(|it| answer(it.0, is_confirmed));
+            })
     }
 }
 

@@ -168,17 +168,17 @@ fn bad_input_closes_only_its_connection(node: &Node) -> Result<()> {
             frame(10, valid.data),
             Code::UNKNOWN_FRAME,
         ),
-        (
-            "large sub-batch",
-            frame(1 << 30, valid.data),
-            Code::FRAME_TOO_LARGE,
-        ),
     ] {
         let code = Client::publisher(&address, "bad", "")?
             .refusal_of(&input)
             .context(name)?;
         ensure!(code == expected, "{name} got {code:?}");
     }
+    let size = 1 << 30;
+    let large = vec![(9, Entry::SubBatch(SubBatch { size, ..valid }))];
+    let mut is_confirmed = true;
+    bystander.publish_entries(large, &mut |_, it| is_confirmed = it)?;
+    ensure!(!is_confirmed, "a sub-batch of 1 GiB was confirmed");
     let code = Client::dial(&address)?.refusal_of(b"\0\x02\0\0")?;
     ensure!(
         code == Code::FRAME_TOO_LARGE,

@@ -26,6 +26,7 @@ use warren_protocol::{
 use crate::amqp091::Session;
 use crate::auth::external::Inquiry;
 use crate::client::{Client, ClientSession, SessionOptions};
+use crate::definitions::shard_choice::QueueShards;
 use crate::definitions::{
     BindingKey, DestinationKind, ExchangeKey, ExchangeKind, ExchangeRow, IncarnationRow, Owner,
     PermissionKey, PermissionRow, QueueKey, QueueKind, QueueRow, UserKey, UserRow, VhostKey,
@@ -86,6 +87,7 @@ pub(crate) struct World {
     events: VecDeque<(SessionId, Event)>,
     /// While this is set, batches and requests are kept in `waiting`.
     pub(crate) hold: bool,
+    pub(crate) shards: Box<dyn QueueShards>,
     /// While this is set, batches are kept in `waiting`, and requests are still handled.
     pub(crate) is_disk_full: bool,
     /// While this is set, changes of definitions are kept in `waiting`.
@@ -125,6 +127,7 @@ impl World {
             clients: Vec::new(),
             events: VecDeque::new(),
             hold: false,
+            shards: Box::new(2),
             is_disk_full: false,
             holds_transactions: false,
             definitions_valid_until: Instant(u64::MAX),
@@ -164,7 +167,7 @@ impl World {
         Env {
             topology: &self.topology,
             replies: &self.replies,
-            shards: &2,
+            shards: &*self.shards,
             home: HOME,
             definitions_valid_until: self.definitions_valid_until,
             disk_wait_millis: self.disk_wait_millis,
@@ -453,7 +456,7 @@ impl World {
             let env = Env {
                 topology: &self.topology,
                 replies: &self.replies,
-                shards: &2,
+                shards: &*self.shards,
                 home: HOME,
                 definitions_valid_until: self.definitions_valid_until,
                 disk_wait_millis: self.disk_wait_millis,
@@ -482,7 +485,7 @@ impl World {
         let env = Env {
             topology: &self.topology,
             replies: &self.replies,
-            shards: &2,
+            shards: &*self.shards,
             home: HOME,
             definitions_valid_until: self.definitions_valid_until,
             disk_wait_millis: self.disk_wait_millis,
@@ -499,7 +502,7 @@ impl World {
         let env = Env {
             topology: &self.topology,
             replies: &self.replies,
-            shards: &2,
+            shards: &*self.shards,
             home: HOME,
             definitions_valid_until: self.definitions_valid_until,
             disk_wait_millis: self.disk_wait_millis,
@@ -523,7 +526,7 @@ impl World {
             let env = Env {
                 topology: &self.topology,
                 replies: &self.replies,
-                shards: &2,
+                shards: &*self.shards,
                 home: HOME,
                 definitions_valid_until: self.definitions_valid_until,
                 disk_wait_millis: self.disk_wait_millis,
@@ -544,7 +547,7 @@ impl World {
         let env = Env {
             topology: &self.topology,
             replies: &self.replies,
-            shards: &2,
+            shards: &*self.shards,
             home: HOME,
             definitions_valid_until: self.definitions_valid_until,
             disk_wait_millis: self.disk_wait_millis,
@@ -559,7 +562,7 @@ impl World {
         let env = Env {
             topology: &self.topology,
             replies: &self.replies,
-            shards: &2,
+            shards: &*self.shards,
             home: HOME,
             definitions_valid_until: self.definitions_valid_until,
             disk_wait_millis: self.disk_wait_millis,
@@ -635,7 +638,7 @@ impl World {
                 let env = Env {
                     topology: &self.topology,
                     replies: &self.replies,
-                    shards: &2,
+                    shards: &*self.shards,
                     home: HOME,
                     definitions_valid_until: self.definitions_valid_until,
                     disk_wait_millis: self.disk_wait_millis,

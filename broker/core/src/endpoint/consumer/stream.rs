@@ -7,9 +7,10 @@
 //! - The position advances only with the answer to the one request in flight. A change of replica
 //!   therefore causes neither a gap nor a duplicate.
 //! - The unwritten messages of a consumer take at most two windows of bytes, plus two messages.
+//!   The rest of one sub-batch may wait behind them.
 //! - A stored offset never passes a message that is unacknowledged or was requeued.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -29,7 +30,7 @@ use crate::message::{self, MessageParts};
 use crate::shard::effect::Delivered;
 use crate::shard::input::{Attach, Input, Verdict, Window};
 use crate::shard::stream::{
-    Entry, Filter, OFFSETS_MAX, Position, Read, Requester, Source, Start, StreamAnswer,
+    Entry, Filter, OFFSETS_MAX, Position, Read, Requester, Selection, Source, Start, StreamAnswer,
     StreamInput, StreamReply, StreamRequest,
 };
 
@@ -52,7 +53,14 @@ pub(crate) struct Cursor {
     phase: Phase,
     /// The token of the seek or read in flight.
     awaited: Option<Token>,
+    /// The position after the last page, including `surplus`.
     position: Position,
+    /// The messages of the last page beyond its limits. A page always has whole sub-batches.
+    surplus: VecDeque<Entry>,
+    /// The limits of the read in flight.
+    wanted: Window,
+    /// The last answer has not shown whether the stream has more messages.
+    may_have_more: bool,
     filter: Option<Arc<Filter>>,
     source: Source,
     unwritten_bytes: u64,
@@ -135,6 +143,9 @@ impl Consumers {
             phase: Phase::Seeking(attach),
             awaited: Some(seek),
             position: Position::default(),
+            surplus: VecDeque::new(),
+            wanted: Window::STREAM,
+            may_have_more: false,
             filter: filter.map(Arc::new),
             source: Source::Nearest,
             unwritten_bytes: 0,
@@ -198,7 +209,7 @@ impl Endpoint {
             cursor.credit = credit;
             if recalls {
                 (cursor.awaited, cursor.source) = (None, Source::LeaderNow);
-                cursor.recall_from = Some(cursor.position.offset);
+                cursor.recall_from = Some(cursor.offset());
             }
         }
         self.stream_changed(number);
@@ -214,10 +225,10 @@ impl Endpoint {
     pub(crate) fn end_stream_recall(&mut self, number: u32) -> bool {
         self.cursor(number).is_some_and(|cursor| {
             cursor.credit = 0;
-            let has_advanced = cursor.recall_from.take() != Some(cursor.position.offset);
+            let has_advanced = cursor.recall_from.take() != Some(cursor.offset());
             let was_refused = cursor.source == Source::Leader;
             // A filtered read of a busy stream always advances, so that alone cannot decide.
-            was_refused || has_advanced && !cursor.position.is_at_end()
+            was_refused || cursor.may_have_more || has_advanced && !cursor.position.is_at_end()
         })
     }
 
@@ -249,9 +260,15 @@ impl Endpoint {
         cursor.awaited = None;
         let (queue, shard) = (holding.queue, holding.shard);
         let mut messages = Vec::new();
+        let filter = cursor.filter.as_deref();
+        let answer = answer.unpacked(Selection {
+            from: cursor.position.offset,
+            filter,
+            now: filter.map_or(0, |_| (self.options.clock)()),
+        });
         match answer {
             StreamAnswer::Position(position) => cursor.start_at(position),
-            StreamAnswer::Page { entries, next } => messages = cursor.handle_page(&entries, next),
+            StreamAnswer::Page { entries, next } => messages = cursor.handle_page(entries, next),
             StreamAnswer::Elsewhere => cursor.source = Source::Leader,
             // The stream was deleted. The leader will cancel the consumer, or refuse the attach
             // request.
@@ -298,9 +315,9 @@ impl Endpoint {
         cursor.unwritten_bytes = cursor.unwritten_bytes.saturating_sub(written);
         let work = self.streams.get_or_insert_default();
         work.may_read.insert(number);
+        let next = cursor.offset();
         if let Some(tracking) = &mut cursor.tracking {
-            let unsettled = tracking.unsettled.first().copied();
-            let offset = unsettled.unwrap_or(cursor.position.offset);
+            let offset = tracking.unsettled.first().copied().unwrap_or(next);
             let offset = offset.min(tracking.requeued);
             if std::mem::replace(&mut tracking.stored, offset) != offset {
                 let store = (holding.shard, holding.queue, tracking.name.clone(), offset);
@@ -324,13 +341,21 @@ impl Endpoint {
             let Some(holding) = self.holders.get(number) else {
                 continue;
             };
-            let Some(read) = next_read(holding, self.options.window) else {
+            let Some(mut read) = next_read(holding, self.options.window) else {
                 continue;
             };
             let stream = (holding.shard, holding.queue);
             let token = self.token(holding.channel);
             if let Some(cursor) = self.cursor(number) {
                 cursor.awaited = Some(token);
+                cursor.wanted = Window {
+                    messages: read.messages,
+                    bytes: read.bytes.into(),
+                };
+                // The answer then only wakes the session, which has the messages already.
+                if !cursor.surplus.is_empty() {
+                    (read.messages, read.filter) = (0, None);
+                }
             }
             self.request_from_stream(stream, (number, token), StreamRequest::Read(read), work);
         }
@@ -389,9 +414,39 @@ impl Cursor {
         }
     }
 
-    fn handle_page(&mut self, entries: &[Entry], next: Position) -> Vec<Delivered> {
-        self.source = self.source.after_page(next.offset != self.position.offset);
-        self.position = next;
+    /// The offset after the messages that were passed on.
+    fn offset(&self) -> u64 {
+        let waiting = self.surplus.front();
+        waiting.map_or(self.position.offset, |it| it.offset)
+    }
+
+    /// Takes a page, and returns the messages that are within the limits of its read.
+    fn limit_page(&mut self, entries: Vec<Entry>, next: Position) -> Vec<Entry> {
+        self.may_have_more = !self.surplus.is_empty();
+        if self.surplus.is_empty() {
+            self.source = self.source.after_page(next.offset != self.position.offset);
+            self.position = next;
+            self.surplus = entries.into();
+        } else {
+            self.source = Source::Nearest;
+        }
+        let mut bytes = 0;
+        let allowed = self.surplus.iter().take(self.wanted.messages as usize);
+        let allowed = allowed.take_while(|it| {
+            let has_room = bytes < self.wanted.bytes;
+            bytes += it.message.len() as u64;
+            has_room
+        });
+        let count = allowed.count();
+        if count == self.surplus.len() {
+            return std::mem::take(&mut self.surplus).into();
+        }
+        self.may_have_more = true;
+        self.surplus.drain(..count).collect()
+    }
+
+    fn handle_page(&mut self, entries: Vec<Entry>, next: Position) -> Vec<Delivered> {
+        let entries = self.limit_page(entries, next);
         if let Some(tracking) = &mut self.tracking {
             let offsets = entries.iter().map(|entry| entry.offset);
             tracking.unsettled.extend(offsets);

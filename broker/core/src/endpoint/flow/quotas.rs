@@ -20,6 +20,7 @@ use crate::endpoint::context::StepContext;
 use crate::endpoint::producer::Publish;
 use crate::ids::{SessionId, Token};
 use crate::message::MessageParts;
+use crate::message::sub_batch::StoredBatch;
 use crate::operations::Operation;
 use crate::quotas::{AppliedQuotas, PERIOD_MILLIS, Tier};
 use crate::splitmix::mix;
@@ -116,9 +117,9 @@ impl SessionQuotas {
     }
 
     #[inline(never)]
-    fn charge_publish(&mut self, bytes: usize, queues: usize, now: Instant) {
+    fn charge_publish(&mut self, (messages, bytes): (u64, usize), queues: usize, now: Instant) {
         self.applied
-            .charge_publish(bytes as u64, queues as u64, now);
+            .charge_publish((messages, bytes as u64), queues as u64, now);
         self.publish_at = self.applied.slowest_publish_rate().0;
     }
 
@@ -195,7 +196,13 @@ impl Endpoint {
         now: Instant,
     ) {
         if let Some(quotas) = &mut self.quotas {
-            quotas.charge_publish(parts.encoded_len(), queues, now);
+            quotas.charge_publish((1, parts.encoded_len()), queues, now);
+        }
+    }
+
+    pub(in crate::endpoint) fn charge_sub_batch(&mut self, stored: &StoredBatch<'_>, now: Instant) {
+        if let Some(quotas) = &mut self.quotas {
+            quotas.charge_publish((stored.batch.messages.into(), stored.encoded_len()), 1, now);
         }
     }
 
@@ -300,7 +307,7 @@ impl Endpoint {
         }
         let quotas = self.quotas.as_mut();
         let quotas = quotas.filter(|it| it.cause_to_wait(it.tier, cx.now) == Some(Cause::Full))?;
-        quotas.charge_publish(0, 0, cx.now);
+        quotas.charge_publish((1, 0), 0, cx.now);
         quotas.full_text()
     }
 

@@ -1,7 +1,7 @@
 //! Counts, charges and traces a publish.
 //!
-//! Invariant: every protocol calls [`Producer::account`] exactly once for each message that it
-//! accepts. No other code counts or charges one.
+//! Invariant: every protocol calls [`Producer::account`] or [`Producer::account_sub_batch`] exactly
+//! once for each message that it accepts. No other code counts or charges one.
 
 use super::{Producer, Publish};
 use crate::discards::Discard;
@@ -9,6 +9,8 @@ use crate::endpoint::Endpoint;
 use crate::endpoint::context::StepContext;
 use crate::endpoint::counters::Count;
 use crate::message::MessageParts;
+use crate::message::amqp10::VerbatimBuffers;
+use crate::message::sub_batch::StoredBatch;
 use crate::topology::Destination;
 
 /// Where a published message goes.
@@ -66,5 +68,25 @@ impl Producer {
         if cx.env.topology.traces() {
             endpoint.trace_publish(self.channel, parts, found, cx);
         }
+    }
+
+    /// Counts and traces each message, and charges the bytes that are stored.
+    pub(crate) fn account_sub_batch(
+        &mut self,
+        (stored, messages): (&StoredBatch<'_>, &[&[u8]]),
+        stream: Destination,
+        endpoint: &mut Endpoint,
+        cx: &mut StepContext<'_, '_>,
+    ) {
+        let mut buffers = VerbatimBuffers::default();
+        for message in messages {
+            let mut parts = buffers.fill(message, "");
+            parts.routing_key = stored.routing_key;
+            self.count_publish(parts.exchange, parts.body, 1);
+            if cx.env.topology.traces() {
+                endpoint.trace_publish(self.channel, &parts, &[stream], cx);
+            }
+        }
+        endpoint.charge_sub_batch(stored, cx.now);
     }
 }

@@ -32,8 +32,9 @@ pub(crate) struct Block {
     pub(crate) place: BodyLocation,
     /// The block's size in the log.
     pub(crate) len: u32,
+    /// The number of messages, including those in sub-batches.
     pub(crate) count: u32,
-    /// The size of the block's encoded messages.
+    /// The size of the block's encoded messages and sub-batches.
     pub(crate) bytes: u32,
     /// The block was merged from smaller blocks. Otherwise it is a run of enqueue commands in one
     /// entry.
@@ -130,7 +131,28 @@ impl Stream {
         }
     }
 
-    /// Appends the message of the enqueue command at `place`. Returns whether it begins a block.
+    /// The lowest offset at which a named consumer continues.
+    pub(crate) fn slowest_offset(&self) -> Option<u64> {
+        self.consumer_offsets().map(|it| *it.1).min()
+    }
+
+    /// A shovel's offset is a position in another stream.
+    fn consumer_offsets(&self) -> impl Iterator<Item = (&Bytes, &u64)> {
+        let all = self.offsets.iter();
+        all.filter(|it| !it.0.starts_with(SHOVEL_OFFSET_PREFIX))
+    }
+
+    /// Deletes the lowest stored offset, if retention has removed its message.
+    pub(crate) fn forget_overtaken_offset(&mut self) {
+        let lowest = self.consumer_offsets().min_by_key(|it| *it.1);
+        let overtaken = lowest.filter(|it| *it.1 < self.first());
+        if let Some(name) = overtaken.map(|it| it.0.clone()) {
+            self.offsets.remove(&name);
+        }
+    }
+
+    /// Appends the message or the sub-batch of the enqueue command at `place`, which takes `count`
+    /// offsets. Returns whether it begins a block.
     ///
     /// Two commands are adjacent only within one entry, because a header precedes each entry. All
     /// replicas therefore form the same blocks, although their locations differ.
@@ -138,21 +160,22 @@ impl Stream {
         &mut self,
         key: u64,
         (place, len): (BodyLocation, u32),
-        (bytes, time): (u32, Time),
+        (count, bytes, time): (u32, u32, Time),
         bodies: &mut dyn Bodies,
     ) -> bool {
         let first = self.next;
-        self.next += 1;
+        self.next += u64::from(count);
         self.bytes += u64::from(bytes);
         if let Some(last) = self.blocks.back_mut()
             && !last.is_packed
             && last.place.segment == place.segment
             && last.place.offset.checked_add(last.len) == Some(place.offset)
+            && let Some(total) = last.count.checked_add(count)
         {
             bodies.retain(key, last.id(), last.place, last.len + len);
             bodies.release(last.place, last.len);
             last.len += len;
-            last.count += 1;
+            last.count = total;
             last.time = time;
             last.bytes += bytes;
             return false;
@@ -162,7 +185,7 @@ impl Stream {
             time,
             place,
             len,
-            count: 1,
+            count,
             bytes,
             is_packed: false,
         };

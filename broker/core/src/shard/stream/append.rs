@@ -2,8 +2,8 @@
 //!
 //! Its fields are the producer's name, `after`, the entries and the messages. The last two follow
 //! their sizes u32. An entry is a publishing id u64 and a number of messages u32, and a message is
-//! an enqueue command without queues. A block includes the fields before the messages, so that
-//! consecutive commands form one block.
+//! an enqueue command without queues. A stored sub-batch counts as one message here. A block
+//! includes the fields before the messages, so that consecutive commands form one block.
 //!
 //! Invariant: a producer's sequence never passes an id whose batch was refused.
 
@@ -17,8 +17,9 @@ use super::command::{STREAM, StreamCommand, put_name, put_optional, read_name, r
 use crate::discards::Discard;
 use crate::ids::QueueId;
 use crate::message::MessageParts;
+use crate::message::sub_batch::{StoredBatch, offsets_of};
 use crate::shard::Shard;
-use crate::shard::command::{self, Command};
+use crate::shard::command::{self, Command, ENQUEUE};
 use crate::shard::effect::Effect;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -43,6 +44,14 @@ impl AppendBuilder {
     #[inline]
     pub(crate) fn add(&mut self, message: &MessageParts<'_>) {
         command::encode_enqueue(&mut self.messages, &[], None, message);
+        self.count += 1;
+    }
+
+    pub(crate) fn add_sub_batch(&mut self, stored: &StoredBatch<'_>) {
+        // The command has no flags and no queues.
+        self.messages.put_slice(&[ENQUEUE, 0, 0, 0, 0, 0]);
+        self.messages.put_u32_le(stored.encoded_len() as u32);
+        stored.encode(&mut self.messages);
         self.count += 1;
     }
 
@@ -147,11 +156,13 @@ impl Shard {
                 Ok(_) => Err(Discard::Duplicate),
                 Err(reason) => Err(*reason),
             };
+            let mut messages = 0_u64;
             for _ in 0..count {
                 let before = reader.position();
                 let Command::Enqueue { message, .. } = command::decode(&mut reader)? else {
                     return Err(reader.malformed("not a message"));
                 };
+                messages += u64::from(offsets_of(message));
                 let offset = reader.position() - message.len();
                 let head = if before == 0 {
                     1 + start + offset
@@ -160,15 +171,14 @@ impl Shard {
                 };
                 if let Ok(at) = slot {
                     let place = place.plus((start + offset) as u32);
-                    let lengths = (head as u32, message.len() as u32);
-                    self.append_to_stream(at, place, lengths, time, context);
+                    self.append_to_stream(at, place, (head as u32, message), time, context);
                 }
             }
             match slot.err().filter(|_| self.leader.is_here()) {
                 Some(reason @ Discard::Duplicate) => {
-                    self.counters.count_discards(id, reason, count.into());
+                    self.counters.count_discards(id, reason, messages);
                 }
-                Some(reason) => self.counters.totals.discards[reason] += u64::from(count),
+                Some(reason) => self.counters.totals.discards[reason] += messages,
                 None => {}
             }
         }

@@ -10,19 +10,23 @@ use super::command::{OffsetChange, StreamCommand};
 use super::request::{Position, StreamAnswer};
 use crate::discards::Discard;
 use crate::ids::QueueId;
+use crate::message::sub_batch::offsets_of;
 use crate::shard::Shard;
 use crate::shard::effect::Effect;
 use crate::shard::queue::stream::{OFFSETS_MAX, Stream};
 
+/// The first cluster version in which outdated offsets make room for new ones.
+const NAMES_MAKE_ROOM_SINCE: u32 = 6;
+
 impl Shard {
-    /// Appends the message of `len` bytes at `place` to the stream in slot `at`. Its enqueue
+    /// Appends the message or the sub-batch at `place` to the stream in slot `at`. Its enqueue
     /// command begins `head` bytes earlier. The caller has saved the stream's header.
     #[inline(never)]
     pub(in crate::shard) fn append_to_stream(
         &mut self,
         at: u32,
         mut place: BodyLocation,
-        (head, len): (u32, u32),
+        (head, stored): (u32, &[u8]),
         time: Time,
         context: &mut Context<'_, Effect>,
     ) {
@@ -30,10 +34,16 @@ impl Shard {
             return;
         };
         let id = queue.id;
-        queue.next += 1;
+        let (count, len) = (offsets_of(stored), stored.len() as u32);
+        queue.next += u64::from(count);
         let stream = queue.stream_or_default();
         place.offset -= head;
-        if !stream.append(id.0, (place, head + len), (len, time), context.bodies) {
+        if !stream.append(
+            id.0,
+            (place, head + len),
+            (count, len, time),
+            context.bodies,
+        ) {
             return;
         }
         if let Some(reads) = &mut self.reads {
@@ -100,8 +110,12 @@ impl Shard {
             }
             StreamCommand::Trim { below, is_expired } => {
                 self.saving.before_blocks(queue, 0..below, context);
-                let removed = queue.stream_or_default().trim(below, context.bodies);
+                let stream = queue.stream_or_default();
+                let removed = stream.trim(below, context.bodies);
                 if is_leader {
+                    let slowest = stream.slowest_offset().unwrap_or(u64::MAX);
+                    let unread = stream.first().saturating_sub(slowest);
+                    self.counters.totals.stream_messages_missed += unread.min(removed);
                     let reason = match is_expired {
                         true => Discard::Expired,
                         false => Discard::MaxLength,
@@ -116,12 +130,24 @@ impl Shard {
                 change,
             } => {
                 self.saving.before_header(queue, context);
-                let answer = change_offset(queue.stream_or_default(), name, change, time);
+                let stream = queue.stream_or_default();
+                if self.versions.cluster >= NAMES_MAKE_ROOM_SINCE {
+                    make_room(stream, name, change);
+                }
+                let answer = change_offset(stream, name, change, time);
                 context
                     .effects
                     .extend(is_leader.then(|| requester.answer(answer)));
             }
         }
+    }
+}
+
+/// Deletes an outdated offset, if this change adds a name to a full table.
+fn make_room(stream: &mut Stream, name: &[u8], change: OffsetChange) {
+    let stores = matches!(change, OffsetChange::Start { .. } | OffsetChange::Store(_));
+    if stores && stream.offsets.len() >= OFFSETS_MAX && !stream.offsets.contains_key(name) {
+        stream.forget_overtaken_offset();
     }
 }
 

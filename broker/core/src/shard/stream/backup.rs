@@ -1,19 +1,25 @@
 //! Reads the messages of a stream for a backup, and appends messages from a backup.
 //!
 //! In a backup, a message's id is its offset plus one, and its time of storage takes the place of
-//! the expiry. A snapshot needs no copies, because retention pauses while it exists.
+//! the expiry. A snapshot needs no copies, because retention pauses while it exists. A
+//! sub-batch has the id of its first message, and each further id is a [`CONTINUATION`].
 
 use bytes::Bytes;
 use warren_cluster_core::ids::{BodyLocation, Time};
 use warren_cluster_core::machine::{Bodies, Context};
 
 use super::block;
+use crate::ids::QueueId;
+use crate::message::sub_batch::{CONTINUATION, offsets_of};
 use crate::shard::Shard;
 use crate::shard::backup::{
     IdRange, MessageState, READ_BYTES, READ_MESSAGES, RESTORE_HEAD_BYTES, Restore, SavedMessage,
 };
 use crate::shard::effect::Effect;
 use crate::shard::queue::stream::Stream;
+
+/// A response ends within a block at this number, because sub-batches can have millions of offsets.
+const RECORDS_MAX: usize = 16 * READ_MESSAGES;
 
 /// The first messages of the range. `None` while the first block is being read from disk.
 pub(in crate::shard) fn read(
@@ -36,28 +42,40 @@ pub(in crate::shard) fn read(
         // The messages of a corrupt block are reported as empty.
         let bytes = bytes.unwrap_or_default();
         let mut reader = block::reader(&bytes);
-        for id in block.first + 1..=block.end().min(last) {
-            let (time, message) = match block::next_message(block, &mut reader) {
-                Ok((time, message)) => (time, bytes.slice_ref(message)),
-                Err(_) => (block.time, Bytes::new()),
+        let mut next = block.first + 1;
+        while next <= block.end().min(last) {
+            let (time, message, count) = match block::next_message(block, &mut reader) {
+                Ok((time, it)) => (time, bytes.slice_ref(it), offsets_of(it).into()),
+                Err(_) => (block.time, Bytes::new(), block.end() + 1 - next),
             };
-            if id >= first {
-                size += message.len();
-                let state = MessageState {
-                    expiry: Some(time),
-                    ..MessageState::default()
+            for id in next.max(first)..(next + count).min(last + 1) {
+                if found.len() >= RECORDS_MAX {
+                    return Some(found);
+                }
+                let message = match id == next || message.is_empty() {
+                    true => message.clone(),
+                    false => Bytes::from_static(CONTINUATION),
                 };
-                found.push(SavedMessage {
-                    queue,
-                    id,
-                    state,
-                    message,
-                    copy_of: None,
-                });
+                size += message.len();
+                found.push(saved(queue, id, time, message));
             }
+            next += count;
         }
     }
     Some(found)
+}
+
+fn saved(queue: QueueId, id: u64, time: Time, message: Bytes) -> SavedMessage {
+    SavedMessage {
+        queue,
+        id,
+        state: MessageState {
+            expiry: Some(time),
+            ..MessageState::default()
+        },
+        message,
+        copy_of: None,
+    }
 }
 
 impl Shard {
@@ -80,7 +98,7 @@ impl Shard {
         let stream = queue.stream_or_default();
         let earliest = stream.blocks.back().map_or(Time(0), |block| block.time);
         let time = restore.state.expiry.unwrap_or(now).min(now).max(earliest);
-        let lengths = (RESTORE_HEAD_BYTES, restore.message.len() as u32);
-        self.append_to_stream(at, place, lengths, time, context);
+        let stored = (RESTORE_HEAD_BYTES, restore.message);
+        self.append_to_stream(at, place, stored, time, context);
     }
 }

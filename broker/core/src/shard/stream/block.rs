@@ -2,6 +2,7 @@
 //!
 //! An unpacked block is a run of enqueue, append or restore commands from one log entry. A
 //! packed block has one record per message: time u64, length u32 and the message, little endian.
+//! In both, a stored sub-batch takes the place of one message, but has one offset per message.
 
 use bytes::BufMut;
 use warren_cluster_core::ids::Time;
@@ -9,6 +10,7 @@ use warren_cluster_core::machine::Malformed;
 use warren_cluster_core::read::Reader;
 
 use super::append::Append;
+use crate::message::sub_batch::offsets_of;
 use crate::shard::backup::BackupCommand;
 use crate::shard::command::{self, Command};
 use crate::shard::queue::stream::Block;
@@ -51,8 +53,10 @@ pub(super) fn read_message<'a>(
 /// Appends the messages of a block in the packed format.
 pub(super) fn pack(block: &Block, bytes: &[u8], out: &mut Vec<u8>) -> Result<(), Malformed> {
     let mut reader = reader(bytes);
-    for _ in 0..block.count {
+    let mut offset = block.first;
+    while offset < block.end() {
         let (time, message) = next_message(block, &mut reader)?;
+        offset += u64::from(offsets_of(message));
         out.put_u64_le(time.0);
         out.put_u32_le(message.len() as u32);
         out.put_slice(message);

@@ -6,6 +6,8 @@
 //! Invariants:
 //! - A consumer learns only a role that the log has applied.
 //! - A consumer has at most one waiting request and one command in flight.
+//! - The members of a node that is down keep their roles until another member can take over, or for
+//!   [`ABSENCE_MILLIS`]. A client that is activated twice may skip to the end of the stream.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -23,9 +25,12 @@ use crate::shard::input::Input;
 use crate::shard::leader::Leader;
 use crate::shard::queue::stream_clients::{Group, GroupChange, MEMBERS_MAX, Role, StreamClients};
 use crate::shard::slots::Slots;
+use crate::shard::timers::deadlines::Deadlines;
 
 /// A watch is answered after this time, so that a closed connection need not cancel it.
 const WATCH_MILLIS: u64 = 60_000;
+/// The time after which the members of an absent node leave even a group that has no others.
+pub(in crate::shard) const ABSENCE_MILLIS: u64 = 60_000;
 /// A step starts no further review after this many streams and consumers.
 const STEP_ITEMS: usize = 1024;
 /// The maximum number of commands per review. Applying them causes the next review.
@@ -46,10 +51,13 @@ pub(super) struct Coordinator {
     /// When the leases from earlier leaders have expired (rule 27). This leader may have declared a
     /// node down while its predecessor could still reach that node.
     old_leases_end: Option<Instant>,
-    /// The nodes whose members have reached this leader. Only the other nodes' leases are awaited.
+    /// The nodes whose members have reached this leader since the nodes were last declared down.
+    /// Only the other nodes' leases are awaited.
     reached: BTreeSet<NodeId>,
-    /// The streams to review at `old_leases_end`.
-    postponed: BTreeSet<QueueId>,
+    /// When the members of each other node leave at the latest.
+    absences: BTreeMap<NodeId, Instant>,
+    /// The streams with members that have to leave later.
+    postponed: Deadlines<Instant>,
 }
 
 /// Ends a watch after a forced recovery, which may have lost the sequences of its publishers.
@@ -71,6 +79,12 @@ impl Leader {
     pub(in crate::shard) fn review_groups(&mut self, queue: QueueId) {
         self.coordinator().changed.insert(queue);
     }
+
+    pub(in crate::shard) fn members_declared_down(&mut self, node: NodeId) {
+        if let Some(streams) = &mut self.streams {
+            streams.coordinator.reached.remove(&node);
+        }
+    }
 }
 
 impl Coordinator {
@@ -84,6 +98,7 @@ impl Coordinator {
     ) {
         let member = (requester.session, requester.consumer);
         self.reached.insert(requester.session.node());
+        self.absences.remove(&requester.session.node());
         let waiting = self.waiting.entry(queue).or_default();
         // A node keeps each request until it has an answer.
         if let Some((replaced, _)) = waiting.remove(&member).filter(|it| it.0 != requester) {
@@ -136,15 +151,14 @@ impl Coordinator {
         context: &mut Context<'_, Effect>,
     ) -> Option<Instant> {
         let now = context.now.mono;
-        let leases_end = *self
-            .old_leases_end
+        self.old_leases_end
             .get_or_insert_with(|| now.plus_millis(DECLARE_DOWN_MILLIS));
-        if leases_end <= now && self.changed.is_empty() {
-            self.changed = std::mem::take(&mut self.postponed);
-        }
         let mut items = 0;
         while items < STEP_ITEMS
-            && let Some(id) = self.changed.pop_first()
+            && let Some(id) = self
+                .changed
+                .pop_first()
+                .or_else(|| self.postponed.take_due(now))
         {
             items += 1 + match slots.get(id).filter(|it| !it.queue.closed) {
                 Some(slot) => {
@@ -166,7 +180,7 @@ impl Coordinator {
         if !self.changed.is_empty() {
             return Some(now);
         }
-        let postponed = self.postponed.first().map(|_| leases_end.max(now));
+        let postponed = self.postponed.first().map(|it| it.max(now));
         self.expiries
             .front()
             .map(|it| it.0)
@@ -176,12 +190,53 @@ impl Coordinator {
     }
 
     /// Whether a member that is not attached may leave now. Otherwise the review is repeated later.
-    fn may_remove(&mut self, id: QueueId, (session, _): Member, now: Instant) -> bool {
-        let may_read = self.old_leases_end > Some(now) && !self.reached.contains(&session.node());
-        if may_read {
-            self.postponed.insert(id);
+    fn may_remove(&mut self, id: QueueId, node: NodeId, is_needed: bool, now: Instant) -> bool {
+        let leaves_at = match self.reached.contains(&node) {
+            true => now,
+            false if is_needed => self.old_leases_end.unwrap_or(now),
+            false => {
+                let absence = self.absences.entry(node);
+                *absence.or_insert_with(|| now.plus_millis(ABSENCE_MILLIS))
+            }
+        };
+        if leaves_at > now {
+            self.postponed.by(id, leaves_at);
         }
-        !may_read && !broken!("stream_lost_member_stays")
+        leaves_at <= now && !broken!("stream_lost_member_stays")
+    }
+
+    /// The members that are not attached and may leave now, with their groups.
+    fn departures(
+        &mut self,
+        id: QueueId,
+        clients: &StreamClients,
+        sessions: &Sessions,
+        now: Instant,
+    ) -> Vec<(Member, Bytes, GroupChange)> {
+        let is_attached = |(session, number): Member| sessions.contains(&(session, id, number));
+        // The holders of a node that is down are removed over several steps.
+        let is_present = |it: Member| is_attached(it) && self.reached.contains(&it.0.node());
+        let waiting = self.waiting.get(&id).into_iter().flatten();
+        let waiting = waiting.filter(|it| is_present(*it.0));
+        let mut wanted = BTreeSet::from_iter(waiting.map(|it| it.1.1.group.clone()));
+        let mut members = 0;
+        for (name, group) in &clients.groups {
+            members += group.members.len();
+            let mut all = group.members.iter();
+            if all.any(|it| is_present((it.session, it.number))) {
+                wanted.insert(name.clone());
+            }
+        }
+        let mut departures = Vec::new();
+        for (name, group) in &clients.groups {
+            let is_needed = wanted.contains(name) || members >= MEMBERS_MAX;
+            for member in group.members.iter().map(|it| (it.session, it.number)) {
+                if !is_attached(member) && self.may_remove(id, member.0.node(), is_needed, now) {
+                    departures.push((member, name.clone(), GroupChange::Leave));
+                }
+            }
+        }
+        departures
     }
 
     /// Returns the number of answers.
@@ -211,17 +266,16 @@ impl Coordinator {
     ) -> usize {
         let is_attached = |(session, number): Member| sessions.contains(&(session, id, number));
         let mut roles = BTreeMap::new();
-        let mut changes: Vec<(Member, Bytes, GroupChange)> = Vec::new();
+        let departures = clients.map(|it| self.departures(id, it, sessions, context.now.mono));
+        let mut changes = departures.unwrap_or_default();
         for (name, group) in clients.into_iter().flat_map(|it| &it.groups) {
             for holder in &group.members {
                 let member = (holder.session, holder.number);
                 roles.insert((member, name.clone()), group.role_of(*holder));
-                if !is_attached(member) && self.may_remove(id, member, context.now.mono) {
-                    changes.push((member, name.clone(), GroupChange::Leave));
-                }
             }
         }
         let mut waiting = self.waiting.remove(&id).unwrap_or_default();
+        let staying = roles.len() - changes.len();
         let visited = roles.len() + waiting.len();
         waiting.retain(|&member, (requester, request)| {
             let name = request.group.clone();
@@ -229,7 +283,7 @@ impl Coordinator {
                 // The consumer has ended, or its node was declared down and may return.
                 _ if !is_attached(member) => StreamAnswer::Unchanged,
                 _ if self.in_flight.contains(&(id, member)) => return true,
-                None if roles.len() >= MEMBERS_MAX => StreamAnswer::TooManyMembers,
+                None if staying >= MEMBERS_MAX => StreamAnswer::TooManyMembers,
                 None => {
                     let partition = request.partition;
                     changes.push((member, name, GroupChange::Join { partition }));

@@ -53,7 +53,8 @@ impl Shard {
                 };
                 // The seek goes through the log, so that it follows the stored offsets that are not
                 // applied yet.
-                let (offset, not_before) = (position.offset, position.not_before);
+                let offset = position.offset.max(stream.first());
+                let not_before = position.not_before;
                 (name, OffsetChange::Start { offset, not_before })
             }
             (StreamRequest::QueryOffset(name), _) => (name, OffsetChange::Query),

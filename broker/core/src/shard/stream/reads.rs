@@ -21,6 +21,7 @@ use super::request::{
 use super::run::{Format, Run};
 use crate::ids::QueueId;
 use crate::message::filter::Evaluation;
+use crate::message::sub_batch::{StoredBatch, is_sub_batch, offsets_of};
 use crate::shard::effect::Effect;
 use crate::shard::input::Input;
 use crate::shard::queue::stream::{Block, Stream};
@@ -70,7 +71,11 @@ struct Page<'a> {
     read: &'a Read,
     next: Position,
     entries: Vec<Entry>,
+    /// The messages since the last match, which are added if their batch has another match.
+    gap: Vec<Entry>,
     runs: Vec<Run>,
+    /// The selected messages and their bytes, as they are after decompression.
+    messages: usize,
     bytes: usize,
     examined: usize,
     evaluation: Evaluation,
@@ -179,6 +184,9 @@ impl Pending {
         examined: &mut usize,
         context: &mut Context<'_, Effect>,
     ) -> Progress {
+        if self.read.messages == 0 {
+            return Progress::Answer(empty_page(self.read.from));
+        }
         let queue = slots.get(self.queue).map(|slot| &slot.queue);
         let Some(queue) = queue.filter(|it| it.is_stream() && !it.closed) else {
             // A follower may not have applied the creation yet.
@@ -218,15 +226,7 @@ fn read_page(
     context: &mut Context<'_, Effect>,
 ) -> Progress {
     let bodies = &mut *context.bodies;
-    let mut page = Page {
-        read,
-        next: read.from,
-        entries: Vec::new(),
-        runs: Vec::new(),
-        bytes: 0,
-        examined: 0,
-        evaluation: Evaluation::at(context.now.wall.0),
-    };
+    let mut page = Page::new(read, context.now.wall);
     let mut offset = read.from.offset;
     if read.from.not_before > Time(0) {
         let block = stream.block_at(read.from.not_before);
@@ -286,11 +286,25 @@ impl Read {
     }
 }
 
-impl Page<'_> {
+impl<'a> Page<'a> {
+    fn new(read: &'a Read, now: Time) -> Self {
+        Self {
+            read,
+            next: read.from,
+            entries: Vec::new(),
+            gap: Vec::new(),
+            runs: Vec::new(),
+            messages: 0,
+            bytes: 0,
+            examined: 0,
+            evaluation: Evaluation::at(now.0),
+        }
+    }
+
     /// A page always examines at least one message.
     fn is_full(&self) -> bool {
         self.next.offset != self.read.from.offset
-            && (self.entries.len() >= self.read.messages as usize
+            && (self.messages >= self.read.messages as usize
                 || self.bytes >= self.read.bytes as usize
                 || self.examined >= READ_BYTES)
     }
@@ -300,14 +314,19 @@ impl Page<'_> {
         &mut self,
         block: &Block,
         bytes: &Bytes,
-        offset: u64,
+        mut offset: u64,
         mut reader: Reader<'_>,
     ) -> Result<(), Malformed> {
-        for _ in offset..self.next.offset {
-            block::next_message(block, &mut reader)?;
+        while offset < self.next.offset {
+            let mut after = reader.clone();
+            let end = offset + u64::from(offsets_of(block::next_message(block, &mut after)?.1));
+            if end > self.next.offset {
+                break;
+            }
+            (offset, reader) = (end, after);
         }
         self.runs.push(Run {
-            offset: offset.max(self.next.offset),
+            offset,
             end: block.end(),
             time: block.time,
             format: match block.is_packed {
@@ -340,7 +359,8 @@ impl Page<'_> {
         }
         while offset < block.end() && !self.is_full() {
             let (time, message) = block::next_message(block, &mut reader)?;
-            offset += 1;
+            let first = offset;
+            offset += u64::from(offsets_of(message));
             if offset <= self.next.offset {
                 continue;
             }
@@ -351,18 +371,42 @@ impl Page<'_> {
                 continue;
             }
             self.next.not_before = Time(0);
-            let filter = self.read.filter.as_ref();
-            let is_wanted = filter.is_none_or(|it| it.matches(message, &mut self.evaluation));
-            self.examined += std::mem::take(&mut self.evaluation.cost);
-            if is_wanted {
-                self.bytes += message.len();
-                self.entries.push(Entry {
-                    offset: offset - 1,
-                    time,
-                    message: bytes.slice_ref(message),
-                });
+            let entry = || Entry {
+                offset: first,
+                time,
+                message: bytes.slice_ref(message),
+            };
+            if self.selects(message) {
+                self.add(entry());
+            } else if self.read.filter.as_ref().is_some_and(|it| it.fills_gaps)
+                && self.entries.last().is_some_and(|it| it.time == time)
+            {
+                self.gap.push(entry());
             }
         }
         Ok(())
+    }
+
+    fn selects(&mut self, message: &[u8]) -> bool {
+        let filter = self.read.filter.as_ref().filter(|_| !is_sub_batch(message));
+        let is_selected = filter.is_none_or(|it| it.matches(message, &mut self.evaluation));
+        self.examined += std::mem::take(&mut self.evaluation.cost);
+        is_selected
+    }
+
+    #[inline]
+    fn add(&mut self, entry: Entry) {
+        if self.gap.last().is_some_and(|it| it.time == entry.time) {
+            self.bytes += self.gap.iter().map(|it| it.message.len()).sum::<usize>();
+            self.entries.append(&mut self.gap);
+        }
+        self.gap.clear();
+        let (messages, bytes) = match StoredBatch::decode(&entry.message) {
+            Some(it) => (it.batch.messages.into(), it.batch.size_max()),
+            None => (1, entry.message.len()),
+        };
+        self.messages += messages;
+        self.bytes += bytes;
+        self.entries.push(entry);
     }
 }

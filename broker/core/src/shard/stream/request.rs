@@ -109,7 +109,8 @@ pub enum Source {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Read {
     pub from: Position,
-    /// The page ends at this number of messages, or once it has this many bytes.
+    /// The page ends at this number of messages, or once it has this many bytes. Its last sub-batch
+    /// can exceed both. A read of no messages is answered immediately.
     pub messages: u32,
     pub bytes: u32,
     pub filter: Option<Arc<Filter>>,
@@ -124,6 +125,8 @@ pub struct Filter {
     /// The filter values, sorted. If there are none, only the expression applies.
     pub(super) values: Vec<Bytes>,
     pub(super) matches_unfiltered: bool,
+    /// The page also has the messages between two matches that were stored together.
+    pub(super) fills_gaps: bool,
     pub(super) expression: Option<Expression>,
 }
 
@@ -169,7 +172,8 @@ pub enum StreamAnswer {
     Unchanged,
 }
 
-/// A message of a stream.
+/// A message of a stream, or a stored sub-batch. A sub-batch can begin before the requested offset,
+/// and no filter has been applied to it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Entry {
     pub offset: u64,
@@ -236,6 +240,15 @@ impl Position {
         self.hint == Self::NO_HINT
     }
 
+    /// A position that is known not to be the stream's end.
+    pub(super) fn before_more(offset: u64) -> Self {
+        Self {
+            // No block has this id.
+            hint: (u64::MAX, 0),
+            ..Self::new(offset, Time(0))
+        }
+    }
+
     /// The first message from `offset` on that was not stored before `not_before`.
     #[must_use]
     pub fn new(offset: u64, not_before: Time) -> Self {
@@ -256,6 +269,7 @@ impl Filter {
         Self {
             values,
             matches_unfiltered,
+            fills_gaps: false,
             expression: None,
         }
     }
@@ -264,6 +278,13 @@ impl Filter {
     #[must_use]
     pub fn and(self, expression: Option<Expression>) -> Self {
         Self { expression, ..self }
+    }
+
+    /// Sets whether the messages between two matches of one published batch are selected too. A
+    /// node of version 5 ignores that.
+    #[must_use]
+    pub fn filling_gaps(self, fills_gaps: bool) -> Self {
+        Self { fills_gaps, ..self }
     }
 
     pub(super) fn matches(&self, message: &[u8], evaluation: &mut Evaluation) -> bool {

@@ -5,9 +5,10 @@ use warren_cluster_core::ids::Time;
 
 use super::block;
 use super::request::Entry;
+use crate::message::sub_batch::offsets_of;
 use crate::shard::command::ENQUEUE;
 
-/// The rest of a block, or a single message.
+/// The rest of a block, or a single message or sub-batch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Run {
     /// The offset of the first remaining message.
@@ -32,7 +33,7 @@ impl From<Entry> for Run {
     fn from(entry: Entry) -> Self {
         Self {
             offset: entry.offset,
-            end: entry.offset + 1,
+            end: entry.end(),
             time: entry.time,
             format: Format::Message,
             bytes: entry.message,
@@ -62,11 +63,23 @@ impl Run {
         }
     }
 
-    /// Removes the first message, whose stored size [`Self::front`] has returned.
+    /// Removes the first message or sub-batch, whose stored size [`Self::front`] has returned.
     #[inline]
-    pub(crate) fn advance(&mut self, size: usize) {
-        self.offset += 1;
+    pub(crate) fn advance(&mut self, offsets: u32, size: usize) {
+        self.offset += u64::from(offsets);
         self.bytes.advance(size);
+    }
+
+    /// Removes and returns the first message or sub-batch, unless it is malformed.
+    pub(crate) fn take_front(&mut self) -> Option<Entry> {
+        let (time, message, size) = self.front()?;
+        let entry = Entry {
+            offset: self.offset,
+            time,
+            message: self.bytes.slice_ref(message),
+        };
+        self.advance(offsets_of(&entry.message), size);
+        Some(entry)
     }
 
     /// A packed block whose bytes end after its first message.

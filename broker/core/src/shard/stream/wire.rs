@@ -50,6 +50,7 @@ const RUNS: u8 = 15;
 
 /// The flag of a filter whose values are followed by an expression.
 const HAS_EXPRESSION: u8 = 2;
+const FILLS_GAPS: u8 = 4;
 
 /// Bytes that precede each message of a page.
 const ENTRY_HEAD_BYTES: usize = 20;
@@ -217,7 +218,8 @@ pub(in crate::shard) fn read_input(reader: &mut Reader<'_>) -> Result<StreamInpu
 
 fn put_filter(filter: &Filter, out: &mut impl BufMut) {
     let expression = filter.expression.as_ref().map(Expression::source);
-    out.put_u8(u8::from(filter.matches_unfiltered) | expression.map_or(0, |_| HAS_EXPRESSION));
+    let flags = u8::from(filter.matches_unfiltered) | (u8::from(filter.fills_gaps) * FILLS_GAPS);
+    out.put_u8(flags | expression.map_or(0, |_| HAS_EXPRESSION));
     out.put_u32_le(filter.values.len() as u32);
     for value in filter.values.iter().map(|it| &it[..]).chain(expression) {
         out.put_u32_le(value.len() as u32);
@@ -238,9 +240,8 @@ fn read_filter(reader: &mut Reader<'_>) -> Result<Arc<Filter>, Malformed> {
         let compiled = Expression::compile(reader.take(len)?);
         expression = Some(compiled.map_err(|_| reader.malformed("invalid filter expression"))?);
     }
-    Ok(Arc::new(
-        Filter::new(values, flags & 1 != 0).and(expression),
-    ))
+    let filter = Filter::new(values, flags & 1 != 0).and(expression);
+    Ok(Arc::new(filter.filling_gaps(flags & FILLS_GAPS != 0)))
 }
 
 /// Appends a reply. Large messages are attached by reference.

@@ -1,6 +1,7 @@
 //! Streams in one shard: reading, packing, retention, checkpoints and stored offsets.
 
 mod clients;
+mod sub_batches;
 
 use std::sync::Arc;
 
@@ -175,7 +176,7 @@ fn read_runs(rig: &mut Rig, mut from: Position) -> Vec<Entry> {
                     time,
                     message,
                 });
-                run.advance(size);
+                run.advance(1, size);
             }
         }
         if std::mem::replace(&mut from, next) == next {
@@ -447,6 +448,36 @@ fn stored_offset_overrides_the_start_and_the_number_of_names_is_limited() {
         StreamAnswer::Stored
     );
     assert_eq!(seek(&mut rig, Start::Offset(1), Some("a")).offset, 1);
+}
+
+#[test]
+fn offset_that_retention_has_overtaken_is_counted_and_makes_room_for_a_new_name() {
+    let mut rig = rig(Retention {
+        max_age: None,
+        max_bytes: Some(150_000),
+    });
+    let mut batch = Batch::default();
+    batch.push(|out| command::encode_upgrade(out, 6));
+    rig.offer(batch);
+    let store = |rig: &mut Rig, name: usize, offset: u64| {
+        let name = name.to_string().into();
+        let offset = Some(offset);
+        stream_request(rig, StreamRequest::Store { name, offset })
+    };
+    for name in 0..OFFSETS_MAX {
+        store(&mut rig, name, if name == 7 { 1 } else { 3 });
+    }
+    assert_eq!(
+        store(&mut rig, OFFSETS_MAX, 3),
+        StreamAnswer::TooManyOffsets
+    );
+    (0..5).for_each(|at| publish(&mut rig, at..at + 1, 100_000));
+    let mut levels = Vec::new();
+    rig.shard.collect_statistics(0, 9, &mut levels);
+    let counted = rig.shard.counters().stream_messages_missed;
+    assert_eq!((levels[0].missed, counted), (2, 2));
+    assert_eq!(store(&mut rig, OFFSETS_MAX, 3), StreamAnswer::Stored);
+    assert_eq!(store(&mut rig, 7, 3), StreamAnswer::TooManyOffsets);
 }
 
 proptest! {

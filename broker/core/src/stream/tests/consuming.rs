@@ -4,9 +4,10 @@ use warren_cluster_core::machine::NODE_LEASE_MILLIS;
 use warren_protocol::stream::key;
 
 use super::{
-    Code, Entry, Frame, NOTHING, Node, OffsetSpec, create_super_stream, credit, declare, publish,
-    subscribe,
+    Code, Entry, Frame, NOTHING, Node, OffsetSpec, create_super_stream, credit, declare, has_code,
+    publish, subscribe,
 };
+use crate::stream::deadlines::RESPONSE_MILLIS;
 
 const GROUP: [(&str, &str); 3] = [
     ("single-active-consumer", "true"),
@@ -38,6 +39,83 @@ fn filter_ends_a_chunk_at_each_gap_and_each_chunk_needs_credit() {
     assert_eq!(node.expect(client, &filtered, Code::OK), ["0: m m"]);
     node.expect(client, &filtered, Code::SUBSCRIPTION_EXISTS);
     assert_eq!(node.ask(client, &credit(1)), ["4: m"]);
+}
+
+#[test]
+fn published_chunk_has_the_messages_between_the_matches_of_one_batch() {
+    let (mut node, client) = Node::start();
+    node.expect(client, &declare(""), Code::OK);
+    for _ in 0..2 {
+        let entries =
+            ["us", "eu", "us", "eu", "us"].map(|it| (0, it, Entry::Message(it.as_bytes())));
+        let entries = entries.to_vec();
+        node.ask(
+            client,
+            &Frame::PublishV2 {
+                publisher: 0,
+                entries,
+            },
+        );
+        node.world.wait_ms(1);
+    }
+    node.options.published_chunks = Some(true);
+    let reader = node.client("guest");
+    let filtered = subscribe("s", 9, &[("filter.0", "eu")]);
+    let chunks = node.expect(reader, &filtered, Code::OK);
+    assert_eq!(chunks, ["1: eu us eu", "6: eu us eu"]);
+}
+
+#[test]
+fn credit_of_a_member_counts_published_batches() {
+    let (mut node, client) = Node::start();
+    node.expect(client, &declare(""), Code::OK);
+    for _ in 0..3 {
+        node.ask(client, &publish(&[(0, "a"), (0, "b")]));
+        node.world.wait_ms(1);
+    }
+    assert_eq!(node.contents(), ["0: a b a b a b"]);
+    node.expect(client, &subscribe("s", 2, &GROUP), Code::OK);
+    assert_eq!(node.ask(client, &updated(1, 0)), ["0: a b", "2: a b"]);
+}
+
+#[test]
+fn requests_that_their_shard_does_not_answer_get_a_retryable_error() {
+    for request in [
+        subscribe("s", 1, &[]),
+        subscribe("s", 1, &GROUP),
+        declare("p"),
+        Frame::Stats { id: 1, stream: "s" },
+    ] {
+        let (mut node, client) = Node::start();
+        node.world.hold = true;
+        assert_eq!(node.ask(client, &request), NOTHING);
+        node.world.wait_ms(RESPONSE_MILLIS);
+        let responses = node.received(client);
+        assert!(
+            has_code(&responses, Code::STREAM_UNAVAILABLE),
+            "{request:?}"
+        );
+        node.world.release();
+        assert_eq!(node.received(client), NOTHING);
+        node.expect(client, &request, Code::OK);
+    }
+}
+
+#[test]
+fn queries_of_offsets_and_sequences_wait_for_their_shard() {
+    let (id, name, stream) = (1, "c", "s");
+    for (query, code) in [
+        (Frame::QueryOffset { id, name, stream }, Code::NO_OFFSET),
+        (Frame::QuerySequence { id, name, stream }, Code::OK),
+    ] {
+        let (mut node, client) = Node::start();
+        node.world.hold = true;
+        node.ask(client, &query);
+        node.world.wait_ms(2 * RESPONSE_MILLIS);
+        assert_eq!(node.received(client), NOTHING);
+        node.world.release();
+        assert!(has_code(&node.received(client), code));
+    }
 }
 
 #[test]

@@ -1,6 +1,41 @@
 //! Creating and deleting streams and super streams.
 
+use warren_cluster_core::ids::ShardId;
+
 use super::{Code, Frame, Node, create, create_super_stream, declare, subscribe};
+use crate::amqp091::tests::quotas::Periods;
+use crate::definitions::Quota;
+use crate::definitions::shard_choice::{QueueShards, ShardChooser};
+
+/// Three nodes, whose shards are all available or all unavailable.
+struct ThreeNodes(bool);
+
+impl QueueShards for ThreeNodes {
+    fn chooser(&self, turn: u64) -> ShardChooser {
+        2_u32.chooser(turn)
+    }
+
+    fn is_available(&self, _: ShardId) -> bool {
+        self.0
+    }
+
+    fn nodes(&self) -> usize {
+        3
+    }
+}
+
+#[test]
+fn metadata_lists_a_replica_per_other_node_unless_the_stream_is_unavailable() {
+    let (mut node, client) = Node::start();
+    let streams = vec!["s"];
+    let metadata = Frame::Metadata { id: 1, streams };
+    node.world.shards = Box::new(ThreeNodes(true));
+    assert!(node.ask(client, &metadata)[0].contains(r#"("s", Code(1), 0, [1, 2])"#));
+    node.world.shards = Box::new(ThreeNodes(false));
+    for request in [metadata, declare(""), subscribe("s", 1, &[])] {
+        node.expect(client, &request, Code::STREAM_UNAVAILABLE);
+    }
+}
 
 #[test]
 fn create_and_delete_distinguish_their_errors() {
@@ -87,4 +122,17 @@ fn repeated_creations_and_deletions_wait_until_the_first_has_propagated() {
         node.world.release();
         assert!(super::has_code(&node.received(client), code));
     }
+}
+
+#[test]
+fn each_part_of_a_super_stream_counts_as_a_declaration() {
+    let (mut node, _) = Node::start();
+    Periods::start(&mut node.world, Quota::Declarations, Some(1));
+    let client = node.client("guest");
+    node.expect(client, &create_super_stream(["a", "b"]), Code::OK);
+    assert!(node.ask(client, &create("t", &[])).is_empty());
+    node.world.wait_ms(3_000);
+    assert!(node.received(client).is_empty());
+    node.world.wait_ms(2_000);
+    assert!(super::has_code(&node.received(client), Code::OK));
 }

@@ -5,6 +5,7 @@ mod consuming;
 mod corruption;
 mod managing;
 mod publishing;
+mod sub_batches;
 
 use std::sync::Arc;
 
@@ -13,7 +14,7 @@ use warren_protocol::stream::{
     ClientFrame as Frame, Code, Entry, OffsetSpec, ServerFrame, frame_size,
 };
 
-use super::StreamSession;
+use super::{StreamOptions, StreamSession};
 use crate::amqp091::tests::world::World;
 use crate::protocol::Protocol;
 
@@ -21,22 +22,25 @@ const NOTHING: [&str; 0] = [];
 
 struct Node {
     world: World,
+    /// The options of further connections.
+    options: StreamOptions,
 }
 
 impl Node {
     /// A node with the stream `s`, and a client.
     fn start() -> (Self, usize) {
         let world = World::new();
-        let mut node = Self { world };
+        let options = StreamOptions::default();
+        let mut node = Self { world, options };
         let client = node.client("guest");
         node.expect(client, &create("s", &[]), Code::OK);
         (node, client)
     }
 
     fn socket(&mut self) -> usize {
-        self.world.accept_with(Protocol::Stream, |it| {
-            StreamSession::new(it, Arc::default())
-        })
+        let options = Arc::new(self.options.clone());
+        self.world
+            .accept_with(Protocol::Stream, |it| StreamSession::new(it, options))
     }
 
     fn log_in(&mut self, client: usize, user: &str, password: &str) -> Vec<String> {
@@ -105,7 +109,8 @@ fn text(frame: &ServerFrame<'_>) -> String {
         ServerFrame::Deliver { chunk, .. } => {
             let messages = chunk.entries().map(|entry| match entry {
                 Ok(Entry::Message(it)) => String::from_utf8_lossy(it).into_owned(),
-                other => unreachable!("{other:?}"),
+                Ok(Entry::SubBatch(it)) => format!("({} {:?})", it.messages, it.compression),
+                Err(error) => unreachable!("{error}"),
             });
             format!(
                 "{}: {}",

@@ -108,7 +108,8 @@ fn sub_batch_has_one_id_and_an_offset_per_message() {
         size: 1 << 30,
         ..batch
     };
-    node.expect(client, &twice(huge), Code::FRAME_TOO_LARGE);
+    let after = node.expect(client, &twice(huge), Code::PRECONDITION_FAILED);
+    assert_eq!(after[1..], ["update s"]);
 }
 
 #[test]

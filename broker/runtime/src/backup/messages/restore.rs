@@ -15,6 +15,7 @@ use metrics::{counter, describe_counter};
 use serde::{Deserialize, Serialize};
 use warren_broker_core::definitions::mqtt::{StoreName, is_session_name, session_queue};
 use warren_broker_core::interchange::{Definitions, parse};
+use warren_broker_core::message::sub_batch::{CONTINUATION, SUB_BATCHES_SINCE, is_sub_batch};
 use warren_broker_core::operations::{Actor, Operation};
 use warren_broker_core::shard::backup::{
     LOSSLESS_RESTORES_SINCE, MessageState, Restore, SavedMessage,
@@ -499,7 +500,13 @@ impl<'a> Restorer<'a> {
             if end.is_some_and(|it| it <= now) {
                 expired += 1;
             }
-            if let Some(queue) = &queue {
+            if is_sub_batch(&saved.message) && topology.cluster_version() < SUB_BATCHES_SINCE {
+                return Err(Error::Invalid(format!(
+                    "{} has sub-batches; upgrade all nodes, and then repeat the restore",
+                    of.title()
+                )));
+            }
+            if let Some(queue) = queue.as_ref().filter(|_| saved.message != CONTINUATION) {
                 let store = stores.and_then(|it| mqtt::store_for(it, &saved.message));
                 let queue = store.unwrap_or(queue);
                 let message = (&saved.message[..], death.is_some());

@@ -221,6 +221,12 @@ kinds! {
     ConsumerStuck "consumer-stuck" Messaging Attention Queue "Consumer is stuck"
         "Check the application, or the destination if the consumer is a shovel or a federation \
          link. Closing its connection requeues the messages.";
+    ConsumerOvertaken "consumer-overtaken" Messaging Attention Queue
+        "A stream consumer has missed messages"
+        "Find the consumer with `warren queue offsets`. Start it, or raise the stream's retention. \
+         If it is no longer used, delete its offset.";
+    OffsetsFull "offsets-full" Messaging Attention Queue "Stream stores no further offsets"
+        "Delete the offsets of unused consumers, and give consumers names that do not change.";
     GroupBlocked "group-blocked" Messaging Attention Queue "An ordered group stays blocked"
         "Find the blocking message and its consumer with `warren queue groups`. Closing that \
          connection passes the group to another worker.";

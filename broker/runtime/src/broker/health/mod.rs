@@ -33,6 +33,7 @@ mod resources;
 mod restarts;
 mod shards;
 mod shortlist;
+mod streams;
 mod suspensions;
 mod symptoms;
 #[cfg(test)]

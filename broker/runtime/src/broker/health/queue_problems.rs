@@ -11,7 +11,7 @@ use super::kinds::Kind;
 use super::mutes::Mutes;
 use super::symptoms::{backlog_kind, is_loss, is_user_queue};
 use super::workload::CAUSES_OF_GROWTH;
-use super::{groups, pauses};
+use super::{groups, pauses, streams};
 use crate::broker::statistics::View;
 use crate::broker::statistics::report::Queues;
 
@@ -77,6 +77,8 @@ impl QueueProblems {
             let problem = groups::problem((topology, queue), &levels, stuck_after, self.now_ms);
             kinds.extend(problem.map(|it| it.kind));
         }
+        let of_stream = levels.and_then(|it| streams::problem(topology, &it));
+        kinds.extend(of_stream.map(|it| it.0));
         let trends = self.health.trends.range((id.0, Kind::ALL[0])..);
         kinds.extend(trends.take_while(|it| it.0 == id.0).map(|it| it.1));
         let is_explained = kinds.iter().any(|it| CAUSES_OF_GROWTH.contains(it));

@@ -16,7 +16,6 @@ use warren_broker_core::shard::stats::QueueLevels;
 use warren_broker_core::topology::{Queue, Topology};
 
 use super::dead_letters::PendingDeadLetters;
-use super::groups;
 use super::kinds::Kind;
 use super::limits::retained_stores;
 use super::memory_use::ShardMemory;
@@ -24,6 +23,7 @@ use super::mutes::Mutes;
 use super::redeliveries::Redeliveries;
 use super::report::{Symptom, Symptoms};
 use super::shortlist::Shortlist;
+use super::{groups, streams};
 use crate::broker::statistics::report::{ExchangeTotals, Queues};
 
 /// A node that leads a million used queues looks at all of them every 100 s.
@@ -167,6 +167,7 @@ impl Watcher {
             if has_ordering || levels.groups.count > 0 {
                 add_group_problem(sample, (id, &levels), &mut list);
             }
+            add_stream_problem(topology, (id, &levels), &mut list);
             if levels.ready + levels.dead > 0
                 && let Some(queue) = user_queue(topology, id)
                 && let Some(kind) = backlog_kind(topology, queue, &levels, sample.now_ms)
@@ -469,6 +470,18 @@ fn add_group_problem(
         && let Some(symptom) = list.offer(problem.kind, (&queue.vhost, &*queue.name), levels.ready)
     {
         (symptom.detail, symptom.since_ms) = (problem.detail, problem.since_ms.unwrap_or(0));
+    }
+}
+
+fn add_stream_problem(
+    topology: &Topology,
+    (id, levels): (QueueId, &QueueLevels),
+    list: &mut Shortlist<'_>,
+) {
+    if let Some((kind, count)) = streams::problem(topology, levels)
+        && let Some(stream) = topology.queue(id)
+    {
+        list.offer(kind, (&stream.vhost, &*stream.name), count);
     }
 }
 

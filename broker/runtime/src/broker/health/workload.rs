@@ -122,9 +122,12 @@ fn exists(topology: &Topology, symptom: &Symptom) -> bool {
 fn merge(sum: &mut Symptom, other: &Symptom) {
     // While a leadership moves, two nodes can report the same backlog.
     sum.count = match sum.kind {
-        Kind::QueueFull | Kind::NoConsumers | Kind::DeadLettersPending | Kind::QueueLimited => {
-            sum.count.max(other.count)
-        }
+        Kind::QueueFull
+        | Kind::NoConsumers
+        | Kind::DeadLettersPending
+        | Kind::QueueLimited
+        | Kind::ConsumerOvertaken
+        | Kind::OffsetsFull => sum.count.max(other.count),
         _ => sum.count.saturating_add(other.count),
     };
     if other.since_ms < sum.since_ms {
@@ -232,6 +235,13 @@ fn cause(facts: Facts<'_>, symptom: &Symptom) -> String {
         Kind::UnroutablePublishes | Kind::ShovelUnroutable => {
             format!("It has discarded {messages} that matched no queue.")
         }
+        Kind::ConsumerOvertaken => {
+            format!("Retention has removed {messages} that a named consumer has not processed.")
+        }
+        Kind::OffsetsFull => format!(
+            "It has the maximum of {} stored offsets, so it refuses those of new names.",
+            symptom.count
+        ),
         Kind::QueueLimited => format!("It has {messages} ready. {LIMITED}."),
         Kind::RequeueLoop | Kind::GroupBlocked | Kind::OrderNotKept => format!("{detail}."),
         Kind::ConsumerStuck => format!("{detail}.{}", more("other consumer")),

@@ -80,7 +80,7 @@ impl Broker {
     ///
     /// # Errors
     /// The name and the owner of the quota, if the wait would be too long.
-    pub async fn await_declaration(&self, actor: &Actor) -> Result<(), String> {
+    pub async fn await_declarations(&self, actor: &Actor, count: u64) -> Result<(), String> {
         let now = self.now();
         let defaults = &self.config.limits.quotas;
         let user = actor.user.as_ref();
@@ -91,7 +91,7 @@ impl Broker {
             defaults,
             &*self.quotas,
         );
-        let at = applied.reserve(Quota::Declarations, now)?;
+        let at = applied.reserve(Quota::Declarations, count, now)?;
         if at > now {
             tokio::time::sleep_until(self.tokio_instant(at)).await;
         }

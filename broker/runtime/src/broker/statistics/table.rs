@@ -26,11 +26,13 @@ const PAGE_BYTES_MAX: usize = 768;
 /// A smaller page joins the previous one.
 const PAGE_BYTES_MIN: usize = PAGE_BYTES_MAX / 4;
 
-const FIGURES: usize = 24;
+const FIGURES: usize = 26;
+/// The figures that are booleans, and so take one byte instead of up to ten.
+const FLAGS: usize = 3;
 pub(super) type Figures = [u64; FIGURES];
 
 // The length of a row must fit into its length byte.
-const _: () = assert!(10 * (1 + FIGURES) <= u8::MAX as usize);
+const _: () = assert!(10 * (1 + FIGURES - FLAGS) + FLAGS <= u8::MAX as usize);
 
 /// The metrics that a table stores per queue. Nodes exchange them in this order.
 pub trait TableValue {
@@ -76,6 +78,8 @@ impl TableValue for QueueLevels {
             self.groups.is_exhausted.into(),
             self.migrated,
             self.groups.blocked_since,
+            self.missed,
+            self.stored_offsets,
         ]
     }
 
@@ -96,6 +100,8 @@ impl TableValue for QueueLevels {
             head_timestamp: figures[13],
             blocks: figures[16],
             offset_lag: figures[17],
+            missed: figures[24],
+            stored_offsets: figures[25],
             groups: GroupLevels {
                 count: figures[18],
                 blocked: figures[19],
@@ -496,6 +502,8 @@ mod tests {
             head_timestamp: u64::MAX - 9,
             blocks: 11,
             offset_lag: 12,
+            missed: 25,
+            stored_offsets: 26,
             groups: GroupLevels {
                 count: 13,
                 blocked: 14,

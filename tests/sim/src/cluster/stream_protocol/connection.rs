@@ -21,6 +21,10 @@ impl Connection {
         let number = *opened;
         let socket = Socket::open(cluster, Protocol::Stream, number as usize)?;
         let mut connection = Self { number, socket };
+        // The node decompresses sub-batches for the other half of the clients.
+        let platform = ["Java", "Rust"][number as usize % 2];
+        let properties = vec![("product", "RabbitMQ Stream"), ("platform", platform)];
+        connection.send(&ClientFrame::PeerProperties { id: 0, properties });
         connection.send(&ClientFrame::Authenticate {
             id: 0,
             mechanism: "PLAIN",
@@ -51,7 +55,8 @@ impl Connection {
     /// this frame has completed the handshake.
     pub(super) fn handle_other(&mut self, frame: &ServerFrame<'_>) -> bool {
         match frame {
-            ServerFrame::Authenticated { code: Code::OK, .. } => {}
+            ServerFrame::PeerProperties { .. }
+            | ServerFrame::Authenticated { code: Code::OK, .. } => {}
             ServerFrame::Tune { .. } => self.send(&ClientFrame::Open { id: 0, vhost: "/" }),
             ServerFrame::Opened { code: Code::OK, .. } => {
                 self.send(&ClientFrame::CreateSuperStream {

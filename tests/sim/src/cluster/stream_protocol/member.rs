@@ -157,22 +157,29 @@ impl Member {
             let text = format!("{reader:?} gets offset {first} instead of {:?}", self.next);
             return Err(("stream-no-gaps", text));
         }
-        for (offset, entry) in (first..).zip(chunk.entries()) {
-            let Ok(Entry::Message(message)) = entry else {
-                unreachable!("a chunk contains {entry:?}");
+        let mut next = first;
+        for entry in chunk.entries() {
+            let mut buffer = Vec::new();
+            let messages = match entry.expect("an entry") {
+                Entry::Message(message) => vec![message],
+                Entry::SubBatch(it) => it.unpack(usize::MAX, &mut buffer).expect("is intact"),
             };
-            let (key, _) = body::read(message)
-                .filter(|it| it.1)
-                .expect("an intact body");
-            ledger.delivered(reader, offset, key)?;
+            for message in messages {
+                let (key, _) = body::read(message)
+                    .filter(|it| it.1)
+                    .expect("an intact body");
+                ledger.delivered(reader, next, key)?;
+                next += 1;
+            }
         }
-        let next = first + u64::from(chunk.messages);
+        assert_eq!(next, first + u64::from(chunk.messages));
         self.next = Some(next);
         self.owed_credit += 1;
         self.connection.send(&ClientFrame::StoreOffset {
             name: GROUP,
             stream: PARTITIONS[self.partition],
-            offset: next - 1,
+            // The next member may then start within a sub-batch.
+            offset: (next - 1).saturating_sub(u64::from(next.is_multiple_of(3))),
         });
         Ok(())
     }

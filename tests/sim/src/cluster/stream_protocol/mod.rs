@@ -48,7 +48,9 @@ pub fn run_stream_protocol(seed: u64, trace: Trace) -> Report {
     (options.faults.disconnect, options.faults.policy) = (0, 0);
     // A member's lease cannot expire while its host's clock is frozen.
     options.faults.freeze = 0;
-    Arc::make_mut(&mut options.stream).handover_millis = HANDOVER_MILLIS;
+    let stream = Arc::make_mut(&mut options.stream);
+    stream.handover_millis = HANDOVER_MILLIS;
+    stream.published_chunks = Some(true);
     // A node then refuses batches whenever its shard is slow.
     if rng.permille(500) {
         options.lane.pending_bytes_limit = 6 << 10;
@@ -74,8 +76,8 @@ pub fn run_stream_protocol(seed: u64, trace: Trace) -> Report {
     let delivered = run.delivered();
     let mut report = run.cluster.report();
     for producer in &run.producers {
-        report.stats.published += producer.created;
-        report.stats.confirmed += producer.confirmed;
+        report.stats.published += producer.messages();
+        report.stats.confirmed += producer.confirmed_messages();
     }
     report.stats.delivered += delivered;
     report
@@ -159,9 +161,13 @@ impl Run {
     fn catch_up(&mut self) {
         self.cluster.end_all_faults();
         let deadline = self.cluster.now + PATIENCE_MICROS;
-        let created: u64 = self.producers.iter().map(|it| it.created).sum();
+        let created: u64 = self.producers.iter().map(Producer::messages).sum();
         while !self.cluster.is_over() {
-            let confirmed: u64 = self.producers.iter().map(|it| it.confirmed).sum();
+            let confirmed: u64 = self
+                .producers
+                .iter()
+                .map(Producer::confirmed_messages)
+                .sum();
             let delivered = self.delivered();
             let is_settled = self.cluster.operator.is_idle() && self.cluster.is_settled();
             let unmet = match (is_settled && confirmed == created, delivered == created) {

@@ -1,6 +1,6 @@
 //! A named producer that resends its unconfirmed messages on each new connection.
 
-use warren_protocol::stream::{ClientFrame, Code, Entry, ServerFrame};
+use warren_protocol::stream::{ClientFrame, Code, Compression, Entry, ServerFrame, SubBatch};
 
 use super::connection::{Connection, PARTITIONS};
 use super::ledger::Checked;
@@ -15,8 +15,8 @@ pub(super) struct Producer {
     number: u32,
     pub(super) connection: Option<Connection>,
     /// Publishing ids count from 1.
-    pub(super) created: u64,
-    pub(super) confirmed: u64,
+    created: u64,
+    confirmed: u64,
     /// The last id that this connection has sent, once its publisher is declared.
     sent: Option<u64>,
 }
@@ -30,6 +30,19 @@ impl Producer {
             confirmed: 0,
             sent: None,
         }
+    }
+
+    /// The number of messages per publishing id. More than one are a sub-batch.
+    fn batch_size(&self) -> u64 {
+        1 + u64::from(self.number) / PARTITIONS.len() as u64 * 2
+    }
+
+    pub(super) fn messages(&self) -> u64 {
+        self.created * self.batch_size()
+    }
+
+    pub(super) fn confirmed_messages(&self) -> u64 {
+        self.confirmed * self.batch_size()
     }
 
     fn partition(&self) -> usize {
@@ -48,31 +61,33 @@ impl Producer {
 
     pub(super) fn publish(&mut self, rng: &mut Rng) {
         let queue = self.partition() as u32;
+        let size = self.batch_size();
         let sent = self.sent.filter(|it| *it < self.created);
         let (Some(connection), Some(sent)) = (&mut self.connection, sent) else {
             return;
         };
         let last = self.created.min(sent + rng.between(1, 4));
         let publisher = self.number;
-        let bodies = Vec::from_iter((sent + 1..=last).map(|seq| {
+        let bodies = Vec::from_iter((sent * size + 1..=last * size).map(|seq| {
             // The sizes differ, so that a small batch can pass the limit that refused a large one.
             let bytes = if seq.is_multiple_of(5) { 1500 } else { 20 };
-            (
+            let key = MessageKey {
+                queue,
+                publisher,
                 seq,
-                body::write(
-                    MessageKey {
-                        queue,
-                        publisher,
-                        seq,
-                    },
-                    bytes,
-                ),
-            )
+            };
+            body::write(key, bytes)
         }));
-        let entries = bodies
-            .iter()
-            .map(|it| (it.0, Entry::Message(&it.1)))
-            .collect();
+        let bodies = Vec::from_iter(bodies.iter().map(|it| &it[..]));
+        let mut buffers = vec![Vec::new(); (last - sent) as usize];
+        let batches = bodies.chunks(size as usize).zip(&mut buffers);
+        let entries = batches.map(|(messages, buffer)| match messages {
+            [message] => Entry::Message(message),
+            _ => Entry::SubBatch(
+                SubBatch::pack(Compression::Snappy, messages, buffer).expect("fits"),
+            ),
+        });
+        let entries = (sent + 1..).zip(entries).collect();
         connection.send(&ClientFrame::Publish {
             publisher: 0,
             entries,

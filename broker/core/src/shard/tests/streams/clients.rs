@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use warren_cluster_core::batch::Batch;
-use warren_cluster_core::ids::Time;
+use warren_cluster_core::ids::{NodeId, Time};
 use warren_cluster_core::machine::DECLARE_DOWN_MILLIS;
 
 use super::{STREAM, answer, body, read, rig, seek, send, stream_request};
@@ -13,8 +13,8 @@ use crate::shard::input::{Attach, Claim, ClaimedHolder, Input, Window};
 use crate::shard::queue::stream_clients::{GroupChange, StreamClients};
 use crate::shard::rig::Rig;
 use crate::shard::stream::{
-    AppendBuilder, MEMBERS_MAX, Membership, PRODUCER_RETENTION_MILLIS, PRODUCERS_MAX, Role, Start,
-    StreamAnswer, StreamRequest,
+    ABSENCE_MILLIS, AppendBuilder, MEMBERS_MAX, Membership, PRODUCER_RETENTION_MILLIS,
+    PRODUCERS_MAX, Requester, Role, Start, StreamAnswer, StreamInput, StreamRequest,
 };
 
 /// Publishes one batch with a command for each list of ids.
@@ -39,6 +39,20 @@ fn holder(number: u32) -> Holder {
     Holder {
         session: SessionId(1),
         number,
+    }
+}
+
+fn attach() -> Attach {
+    Attach {
+        holder: holder(3),
+        queue: STREAM,
+        auto_ack: false,
+        exclusive: false,
+        priority: 0,
+        prefetch: 0,
+        timeout: None,
+        window: Window::STREAM,
+        token: Token(1),
     }
 }
 
@@ -98,17 +112,7 @@ fn imported_id_drops_no_message_of_a_registered_or_queried_producer() {
 #[test]
 fn claimed_member_stays_active_under_a_new_leader_and_an_unclaimed_one_is_removed() {
     let mut rig = rig(Retention::default());
-    let attach = Attach {
-        holder: holder(3),
-        queue: STREAM,
-        auto_ack: false,
-        exclusive: false,
-        priority: 0,
-        prefetch: 0,
-        timeout: None,
-        window: Window::STREAM,
-        token: Token(1),
-    };
+    let attach = attach();
     rig.input(Input::Attach(attach.clone()));
     let joined = stream_request(&mut rig, await_role(Role::Outside));
     assert_eq!(joined, StreamAnswer::Role(Role::Active(1)));
@@ -132,11 +136,58 @@ fn claimed_member_stays_active_under_a_new_leader_and_an_unclaimed_one_is_remove
     assert_eq!(rig.dump(), saved);
     rig.commit();
     assert_eq!(rig.dump(), saved, "the member may still have a lease");
-    rig.pass(DECLARE_DOWN_MILLIS);
+    rig.pass(ABSENCE_MILLIS);
     rig.commit();
     rig.input(Input::Attach(attach));
     let rejoined = stream_request(&mut rig, await_role(Role::Active(1)));
     assert_eq!(rejoined, StreamAnswer::Role(Role::Active(2)));
+}
+
+/// The group's only member is active, and its node has been down for a while.
+fn with_absent_member() -> Rig {
+    let mut rig = rig(Retention::default());
+    rig.input(Input::Attach(attach()));
+    stream_request(&mut rig, await_role(Role::Outside));
+    rig.node_down(SessionId(1).node());
+    rig.commit();
+    rig.pass(2 * DECLARE_DOWN_MILLIS);
+    rig.commit();
+    rig
+}
+
+#[test]
+fn member_keeps_its_activation_while_its_node_is_down_and_the_group_has_no_other() {
+    let mut rig = with_absent_member();
+    let holders = vec![ClaimedHolder {
+        queue: STREAM,
+        holder: holder(3),
+        consumer: Some(attach()),
+        held: Vec::new(),
+    }];
+    let node = SessionId(1).node();
+    rig.input(Input::Claim(Claim { node, holders }));
+    let role = stream_request(&mut rig, await_role(Role::Outside));
+    assert_eq!(role, StreamAnswer::Role(Role::Active(1)));
+}
+
+#[test]
+fn new_member_replaces_one_whose_node_is_down_immediately() {
+    let mut rig = with_absent_member();
+    let session = SessionId::new(NodeId(9), 1);
+    let holder = Holder { session, number: 1 };
+    rig.input(Input::Attach(Attach { holder, ..attach() }));
+    let requester = Requester {
+        session,
+        token: Token(2),
+        consumer: 1,
+    };
+    rig.input(Input::Stream(Box::new(StreamInput {
+        queue: STREAM,
+        requester,
+        request: await_role(Role::Outside),
+    })));
+    rig.commit();
+    assert_eq!(answer(&mut rig), Some(StreamAnswer::Role(Role::Active(2))));
 }
 
 #[test]
