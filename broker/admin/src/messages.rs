@@ -1,4 +1,4 @@
-//! The gRPC service `Messages`, with which operators publish, get and move messages.
+//! The gRPC service `Messages`, with which operators publish, get, move and copy messages.
 
 use std::sync::Arc;
 
@@ -11,13 +11,16 @@ use super::definitions::{Answers, next};
 use warren_api::admin_v1 as proto;
 use warren_api::admin_v1::messages_server::{Messages, MessagesServer};
 use warren_api::admin_v1::{get_messages_request, get_messages_response, move_messages_request};
+use warren_broker_core::exception::Exception;
 use warren_cluster::task::spawn;
 use warren_runtime::audit::{self, Event};
 use warren_runtime::broker::Broker;
+use warren_runtime::browse::Browser;
 use warren_runtime::messages::properties;
 use warren_runtime::messages::{
     self, AckMode, Caller, FetchedMessage, Getter, Message, Target, Transfer,
 };
+use warren_runtime::search::{Criteria, StreamCopy};
 
 pub(super) struct Service {
     broker: Arc<Broker>,
@@ -135,6 +138,63 @@ impl Messages for Service {
             }
         }));
         Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
+    }
+
+    async fn copy_messages(
+        &self,
+        request: Request<proto::CopyMessagesRequest>,
+    ) -> Result<Response<proto::CopyMessagesResponse>, Status> {
+        use proto::copy_messages_request::Target::{ToExchange, ToQueue};
+        let who = who(&request)?;
+        let it = request.into_inner();
+        let target = match it.target {
+            Some(ToQueue(name)) => Target::Queue(name),
+            Some(ToExchange(exchange)) => Target::Exchange {
+                name: exchange.name,
+                routing_key: exchange.routing_key,
+            },
+            None => {
+                let text = "missing target: specify a queue or an exchange";
+                return Err(Status::invalid_argument(text));
+            }
+        };
+        let vhost = it.vhost.as_str();
+        let name = &it.stream[..];
+        let topology = Arc::clone(&self.broker.topology());
+        let queue = topology.vhost(vhost).and_then(|found| found.queue(name));
+        let missing = || Status::not_found(Exception::no_such("queue", name, vhost).text);
+        let browser = Browser {
+            broker: Arc::clone(&self.broker),
+            caller: caller(&who, vhost),
+            reads_as_operator: true,
+            queue: queue.cloned().ok_or_else(missing)?,
+        };
+        let queue_id = browser.queue.id().0;
+        if it.queue_id.is_some_and(|id| id != queue_id) {
+            let text = "the stream was deleted and declared again";
+            return Err(Status::failed_precondition(text));
+        }
+        let header = (it.header.as_deref(), it.header_value.as_deref());
+        let criteria = Criteria::new(it.text.as_deref(), header, it.routing_key.as_deref());
+        let copy = StreamCopy {
+            criteria: criteria.map_err(Status::invalid_argument)?,
+            target,
+            since: it.since_ms,
+            until: it.until_ms,
+            from: it.from,
+            before: it.before,
+            count: it.count.unwrap_or(u64::MAX),
+        };
+        let copied = browser.copy_from_stream(copy).await?;
+        Ok(Response::new(proto::CopyMessagesResponse {
+            count: copied.count,
+            next: copied.next,
+            end: copied.end,
+            removed: copied.removed,
+            may_lack_start: copied.may_lack_start,
+            failure: copied.failure,
+            queue_id,
+        }))
     }
 }
 

@@ -177,7 +177,7 @@ fn plain(value: &Value) -> String {
 }
 
 /// Milliseconds since 1970.
-fn time(text: &str) -> Result<u64, String> {
+pub(crate) fn time(text: &str) -> Result<u64, String> {
     let moment = |text: &str| OffsetDateTime::parse(text, &Rfc3339).ok();
     if let Some(at) = moment(text).or_else(|| moment(&format!("{text}T00:00:00Z"))) {
         return Ok(u64::try_from(at.unix_timestamp_nanos() / 1_000_000).unwrap_or(0));

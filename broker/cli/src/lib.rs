@@ -43,6 +43,7 @@ mod shard;
 mod start;
 mod statistics;
 mod stream;
+mod stream_copy;
 mod suggestions;
 mod tables;
 mod tls;

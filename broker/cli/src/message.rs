@@ -12,6 +12,7 @@ use warren_protocol::limits::BODY_BYTES_MAX;
 
 use super::client::{self, Connection, Target, refused};
 use super::output::{self, EXIT_NO, Progress, lossy, printable};
+use super::stream_copy;
 use warren_api::admin_v1 as proto;
 use warren_api::admin_v1::messages_client::MessagesClient;
 use warren_api::admin_v1::{get_messages_request, get_messages_response, move_messages_request};
@@ -36,8 +37,8 @@ enum Action {
     /// Print messages from a queue. By default they are requeued and marked as redelivered.
     Get(Get),
     /// Move a queue's ready messages, keeping their order and properties. A message is removed from
-    /// the source only after the target has confirmed it.
-    Move(Move),
+    /// the source only after the target has confirmed it. A stream's messages are copied.
+    Move(Box<Move>),
 }
 
 #[derive(clap::Args)]
@@ -91,7 +92,7 @@ enum AckMode {
 #[derive(clap::Args)]
 #[command(group = clap::ArgGroup::new("to").required(true))]
 struct Move {
-    /// The source queue.
+    /// The source queue or stream.
     queue: String,
     /// Move the messages to this queue.
     #[arg(long, value_name = "NAME", group = "to")]
@@ -105,6 +106,8 @@ struct Move {
     /// Maximum number of messages.
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
+    #[command(flatten)]
+    selection: stream_copy::Selection,
 }
 
 type Client = MessagesClient<Connection>;
@@ -117,12 +120,13 @@ pub(crate) fn run(arguments: Arguments) -> Result<i32> {
         verb,
     } = arguments;
     client::run(async {
-        let messages = MessagesClient::new(target.connect().await?)
+        let connection = target.connect().await?;
+        let messages = MessagesClient::new(connection.clone())
             .max_decoding_message_size(client::ANSWER_BYTES_MAX);
         match verb {
             Action::Publish(it) => publish(messages, vhost, it, target.json).await,
             Action::Get(it) => get(messages, vhost, it, target.json).await,
-            Action::Move(it) => move_messages(messages, vhost, it, target.json).await,
+            Action::Move(it) => move_messages(connection, vhost, *it, target.json).await,
         }
     })
 }
@@ -251,7 +255,7 @@ fn print(got: proto::GotMessage, encoding: Encoding) -> io::Result<()> {
 }
 
 async fn move_messages(
-    mut messages: Client,
+    connection: Connection,
     vhost: String,
     it: Move,
     is_json: bool,
@@ -272,6 +276,10 @@ async fn move_messages(
             .or(to_exchange),
         count: it.count,
     };
+    let mut messages = MessagesClient::new(connection.clone());
+    if stream_copy::applies(connection, &request, &it.selection).await? {
+        return stream_copy::run(messages, request, it.selection, is_json).await;
+    }
     let responses = messages.move_messages(request).await;
     let mut responses = responses.map_err(refused)?.into_inner();
     let (mut progress, mut moved) = (Progress::counting("moving", "messages"), 0);

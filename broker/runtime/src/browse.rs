@@ -162,7 +162,7 @@ impl Browser {
     }
 
     /// The publish checks this too, but its error would hide the confirms of earlier messages.
-    fn may_publish(&self, message: &Message) -> bool {
+    pub(crate) fn may_publish(&self, message: &Message) -> bool {
         let claimed = Properties::from_raw(&message.properties).user_id();
         claimed
             .zip(self.caller.user.as_ref())

@@ -7,6 +7,7 @@
 //! - A search delivers and changes nothing.
 //! - One call reads a bounded number of messages and bytes, and returns where to continue.
 
+mod copy;
 mod criteria;
 
 use std::sync::Arc;
@@ -23,6 +24,7 @@ use warren_broker_core::shard::stream::{StreamAnswer, StreamRequest};
 use warren_cluster::task::BoxFuture;
 use warren_protocol::ReplyCode;
 
+pub use self::copy::{Copied, StreamCopy};
 pub use self::criteria::Criteria;
 use crate::audit::{self, Event};
 use crate::background;

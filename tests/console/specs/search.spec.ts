@@ -36,6 +36,16 @@ test("a search continues over several requests and leaves the queue unchanged", 
   expect(await depth(amqp, "jobs")).toBe(12_001);
 });
 
+test("the matches of a stream are copied to a queue @long", async ({ ui, amqp }) => {
+  await append(amqp, ["paid 1", "shipped 1", "paid 2"]);
+  await amqp.assertQueue("jobs");
+  await ui.openAs("guest", "queues/%2F/log?tab=search&text=paid");
+  await ui.click("Copy to queue", ui.main);
+  await ui.fill({ "Target queue": "jobs" }, ui.dialog);
+  await ui.click("Copy messages", ui.dialog);
+  await expect.poll(() => depth(amqp, "jobs")).toBe(2);
+});
+
 test("a stream shows its newest messages and follows new ones", async ({ ui, amqp }) => {
   await append(amqp, numbered(300));
   await ui.openAs("guest", "queues/%2F/log?tab=messages");

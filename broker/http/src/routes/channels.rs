@@ -72,6 +72,7 @@ pub(super) const CONSUMER: Schema = Object(
         ("client_name", Optional(&Text)),
         ("next_offset", Optional(&Integer)),
         ("offset_lag", Optional(&Integer)),
+        ("credits", Optional(&Integer)),
     ],
 );
 
@@ -313,6 +314,9 @@ pub(super) struct ConsumerRow {
     next_offset: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     offset_lag: Option<u64>,
+    /// Every consumer of the stream protocol has this field, and no other consumer has it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    credits: Option<u32>,
 }
 
 impl ConsumerRow {
@@ -370,6 +374,7 @@ impl ConsumerRow {
             stuck_reason: view.stall(of).map(|it| it.0.name()),
             stuck_seconds: view.stall(of).map(|it| it.1),
             client_name: connection.user_provided_name().map(names::text),
+            credits: subscription.map(|it| it.credit),
             next_offset: reading.and_then(|it| it.next_offset),
             offset_lag: reading.and_then(|it| Some(it.lag(&view.levels(queue)?))),
         }

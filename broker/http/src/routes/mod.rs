@@ -41,6 +41,7 @@ mod search;
 mod sessions;
 mod sign_on;
 mod stream_clients;
+mod stream_copy;
 mod streams;
 mod super_streams;
 mod unsupported;
@@ -89,6 +90,7 @@ pub fn all() -> &'static [Route] {
             search::routes,
             browse::routes,
             message_search::routes,
+            stream_copy::routes,
             stream_clients::routes,
             streams::routes,
             super_streams::routes,

@@ -12,6 +12,7 @@ mod quotas;
 mod search;
 mod security;
 mod stream_clients;
+mod stream_copy;
 mod streams;
 
 use serde_json::{Value, json};

@@ -20,7 +20,7 @@ const OTHERS: [(&str, &str); 22] = [
     ("join-token", "create revoke"),
     ("link", "restart"),
     ("login", ""),
-    ("message", "browse get move publish replay"),
+    ("message", "browse copy get move publish replay"),
     ("mqtt-retained", "browse delete import"),
     ("mqtt-session", "disconnect end"),
     ("mqtt-trace", "read"),

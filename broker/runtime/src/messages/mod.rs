@@ -29,8 +29,8 @@ use warren_protocol::{ReplyCode, ShortStr};
 pub use self::get::{AckMode, FetchedMessage, Getter};
 pub use self::mover::Mover;
 pub use self::publish::publish;
-pub(crate) use self::transfer::copy_to_queue;
 pub use self::transfer::{Target, Transfer};
+pub(crate) use self::transfer::{copy_to, copy_to_queue};
 use crate::audit;
 use crate::broker::Broker;
 

@@ -170,6 +170,42 @@ pub(crate) async fn copy_to_queue(
     copying.await.unwrap_or_else(|error| vec![Err(error)])
 }
 
+/// Like [`copy_to_queue`], but the target may also be an exchange.
+pub(crate) async fn copy_to(
+    broker: &Arc<Broker>,
+    caller: &Caller,
+    source: &[u8],
+    target: &Target,
+    mut messages: Vec<Message>,
+) -> Vec<Result<(), Error>> {
+    let (exchange, routing_key) = match target {
+        Target::Queue(queue) => {
+            return copy_to_queue(broker, caller, source, queue.clone(), messages).await;
+        }
+        Target::Exchange { name, routing_key } => (name, routing_key),
+    };
+    let copying = async {
+        target.check(broker, &caller.vhost, source)?;
+        let _permit = permit(broker, caller).await?;
+        let mut routes = Default::default();
+        let refused = messages.iter_mut().enumerate().find_map(|(at, message)| {
+            message.exchange.clone_from(exchange);
+            if let Some(key) = routing_key {
+                message.routing_key.clone_from(key);
+            }
+            let checked = target.check_message(broker, &caller.vhost, &mut routes, message);
+            checked.err().map(|why| (at, Error::from(why)))
+        });
+        messages.truncate(refused.as_ref().map_or(usize::MAX, |(at, _)| *at));
+        let mut publisher = Publisher::open(broker, caller, false)?;
+        publisher.driver.session.begin_transfer();
+        let mut outcomes = publisher.publish(&messages).await;
+        outcomes.extend(refused.map(|(_, error)| Err(error)));
+        Ok::<_, Error>(outcomes)
+    };
+    copying.await.unwrap_or_else(|error| vec![Err(error)])
+}
+
 /// The messages and bytes that a queue can take before it drops its oldest messages.
 async fn capacity(broker: &Arc<Broker>, vhost: &str, name: &[u8]) -> Result<(u64, u64), Error> {
     let topology = Arc::clone(&broker.topology());
@@ -251,7 +287,7 @@ impl Target {
     }
 
     /// Refuses an impossible move before any message is fetched and thereby marked as redelivered.
-    fn check(&self, broker: &Broker, vhost: &str, source: &[u8]) -> Result<(), Error> {
+    pub(crate) fn check(&self, broker: &Broker, vhost: &str, source: &[u8]) -> Result<(), Error> {
         let topology = broker.topology();
         let Some(contents) = topology.vhost(vhost) else {
             return Ok(());

@@ -2,13 +2,14 @@ import type { Schema } from "~/api/types";
 import { Badge, Badges, type Tone } from "~/components/Badge";
 import { Card } from "~/components/Card";
 import { Empty } from "~/components/Empty";
+import { Name } from "~/components/Name";
 import { Notice } from "~/components/Notice";
 import { ObjectLink } from "~/components/ObjectLink";
 import { Pairs } from "~/components/Pairs";
 import { type Column, countColumn, textColumn, wideOnly } from "~/components/tables/columns";
 import { LocalTable } from "~/components/tables/LocalTable";
 import { keyOf, textAt } from "~/lib/fields";
-import { formatCount, formatDuration, plural } from "~/lib/format";
+import { formatCount, formatDuration, plural, UNKNOWN } from "~/lib/format";
 
 type Consumer = Schema["Consumer"];
 
@@ -23,6 +24,7 @@ const TONES = new Map<Consumer["progress"], Tone>([
 /** A shorter time without an acknowledgement can be just the age of the statistics. */
 const NOTABLE_SECONDS = 15;
 const urgency = ({ progress }: Consumer) => [...TONES.keys()].indexOf(progress);
+const usesStreamProtocol = (consumer: Consumer) => consumer.credits !== undefined;
 const channelOf = (consumer: Consumer) => textAt(consumer.channel_details, "name");
 
 function explain(consumer: Consumer): string {
@@ -47,14 +49,16 @@ function explain(consumer: Consumer): string {
     case "idle":
       return "";
     default:
-      return `${holds}.`;
+      return usesStreamProtocol(consumer) ? "" : `${holds}.`;
   }
 }
 
 function Progress({ consumer }: { consumer: Consumer }) {
   const { progress, activity_status, ack_required } = consumer;
   if (activity_status === "waiting" && progress === "idle") return <Badge>standby</Badge>;
-  const label = !ack_required && progress === "idle" ? "up" : progress;
+  const healthy =
+    usesStreamProtocol(consumer) && activity_status === "single_active" ? "active" : "up";
+  const label = !ack_required && progress === "idle" ? healthy : progress;
   return (
     <>
       <span class={`badge dot ${TONES.get(progress)}`}>{label}</span> {explain(consumer)}
@@ -90,15 +94,37 @@ const CHANNEL: Column<Consumer> = {
   ),
 };
 
-const STATE: Column<Consumer>[] = [
-  { label: "State", kind: "prose", cell: (row) => <Progress consumer={row} /> },
-  textColumn("Consumer tag", "consumer_tag"),
+const PROGRESS: Column<Consumer> = {
+  label: "State",
+  kind: "prose",
+  cell: (row) => <Progress consumer={row} />,
+};
+
+const STATE: Column<Consumer>[] = [PROGRESS, textColumn("Consumer tag", "consumer_tag")];
+
+/** These columns come first, so that a phone shows the lag without scrolling. */
+const SUBSCRIPTION: Column<Consumer>[] = [
+  {
+    label: "Group or name",
+    sort: "arguments.name",
+    cell: (row) => (
+      <span class="short-name">
+        <Name>{textAt(row.arguments, "name") || UNKNOWN}</Name>
+      </span>
+    ),
+  },
+  countColumn("Lag", "offset_lag"),
+  countColumn("Credit", "credits"),
+  PROGRESS,
 ];
 
-const POSITION: Column<Consumer>[] = [
-  countColumn("Next offset", "next_offset"),
-  countColumn("Lag", "offset_lag"),
-];
+/** The subscription's properties, except those that other columns show. */
+const PROPERTIES: Column<Consumer> = {
+  label: "Properties",
+  cell({ arguments: { name: _name, "single-active-consumer": _isMember, ...others } }) {
+    return <Pairs table={others} />;
+  },
+};
 
 const SETTINGS: Column<Consumer>[] = [
   {
@@ -126,7 +152,7 @@ const ARGUMENTS: Column<Consumer> = {
 
 function Advice({ consumers }: { consumers: Consumer[] }) {
   const has = (progress: string) => consumers.some((it) => it.progress === progress);
-  if (consumers.some((it) => it.progress === "stuck" && it.next_offset !== undefined)) {
+  if (consumers.some((it) => it.progress === "stuck" && usesStreamProtocol(it))) {
     return (
       <Notice tone="danger">
         A stuck stream consumer receives no messages. Check its application, or close its connection
@@ -150,17 +176,46 @@ function Advice({ consumers }: { consumers: Consumer[] }) {
   ) : null;
 }
 
-/** The consumers of a channel or, if `queue` is given, of that queue. */
-export function ConsumersCard({
-  consumers,
-  queue,
-}: {
+interface Props {
   consumers: Consumer[];
   queue?: Schema["Queue"];
-}) {
+}
+
+const rowKey = (row: Consumer) => keyOf(channelOf(row), row.consumer_tag);
+
+/** The consumers of a channel or, if `queue` is given, of that queue. */
+export function ConsumersCard({ consumers, queue }: Props) {
+  const sorted = [...consumers].sort((a, b) => urgency(a) - urgency(b));
+  const subscriptions = sorted.filter(usesStreamProtocol);
+  const others = sorted.filter((it) => !usesStreamProtocol(it));
+  return (
+    <>
+      {subscriptions.length > 0 && <StreamConsumers consumers={subscriptions} queue={queue} />}
+      {(others.length > 0 || subscriptions.length === 0) && (
+        <OtherConsumers consumers={others} queue={queue} />
+      )}
+    </>
+  );
+}
+
+function StreamConsumers({ consumers, queue }: Props) {
+  const columns = [
+    ...SUBSCRIPTION,
+    queue ? CONNECTION : QUEUE,
+    countColumn<Consumer>("Next offset", "next_offset"),
+    wideOnly(PROPERTIES),
+  ];
+  return (
+    <Card title="Stream consumers" description="These clients use the stream protocol.">
+      <Advice consumers={consumers} />
+      <LocalTable label="Stream consumers" columns={columns} rows={consumers} rowKey={rowKey} />
+    </Card>
+  );
+}
+
+function OtherConsumers({ consumers, queue }: Props) {
   const columns = [
     ...(queue ? [CONNECTION, ...STATE, wideOnly(CHANNEL)] : [QUEUE, ...STATE]),
-    ...(consumers.some((it) => it.next_offset !== undefined) ? POSITION : []),
     ...SETTINGS,
     ...(consumers.some((it) => Object.keys(it.arguments).length > 0) ? [ARGUMENTS] : []),
   ];
@@ -171,8 +226,8 @@ export function ConsumersCard({
       <LocalTable
         label="Consumers"
         columns={columns}
-        rows={[...consumers].sort((a, b) => urgency(a) - urgency(b))}
-        rowKey={(row) => keyOf(channelOf(row), row.consumer_tag)}
+        rows={consumers}
+        rowKey={rowKey}
         empty={
           isUnknown ? (
             <Empty title="The consumers are unknown">No node has reported them yet.</Empty>

@@ -16,6 +16,7 @@ import { formatClock, quoted } from "~/lib/format";
 import { toast } from "~/state/overlays";
 import { hrefWith, navigate, useParameter } from "~/state/router";
 import { useSelection } from "~/state/useSelection";
+import { CopyFromStreamDialog } from "./CopyFromStreamDialog";
 import { GetMessagesDialog } from "./GetMessagesDialog";
 import { MessageDialog } from "./MessageDialog";
 import { messageColumns } from "./messageColumns";
@@ -102,6 +103,7 @@ export function MessageBrowser({ queue, delayed }: Props) {
       </Button>
       {isStream && <Button onClick={() => showNewest(queue)}>Newest</Button>}
       {isStream && <Button opens={<SeekDialog queue={queue} />}>Go to</Button>}
+      {isStream && <Button opens={<CopyFromStreamDialog queue={queue} />}>Copy to queue</Button>}
       {!delayed && !reason && !isStream && (
         <>
           <Button opens={<GetMessagesDialog queue={queue} />}>Get messages</Button>

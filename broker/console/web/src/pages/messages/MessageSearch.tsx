@@ -12,6 +12,7 @@ import { LocalTable } from "~/components/tables/LocalTable";
 import { PAGE_SIZE } from "~/components/tables/Pager";
 import { formatCount, plural } from "~/lib/format";
 import { useParameter } from "~/state/router";
+import { CopyFromStreamDialog } from "./CopyFromStreamDialog";
 import { MessageDialog } from "./MessageDialog";
 import { messageColumns } from "./messageColumns";
 import { SearchForm, useSearch } from "./SearchForm";
@@ -31,12 +32,20 @@ function merge(earlier: Result | undefined, part: Result): Result {
 }
 
 /** Searches a queue or a stream from its oldest message, one bounded request after another. */
-export function MessageSearch({ queue }: { queue: ObjectRef }) {
+export function MessageSearch({ queue }: { queue: ObjectRef & { type?: string } }) {
   const { source, hasCriteria } = useSearch(queue);
   const [run, setRun] = useState(0);
   const opened = useParameter("message");
   return (
-    <Card title="Search" description="Searching does not consume or reorder messages.">
+    <Card
+      title="Search"
+      description="Searching does not consume or reorder messages."
+      actions={
+        queue.type === "stream" && (
+          <Button opens={<CopyFromStreamDialog queue={queue} />}>Copy to queue</Button>
+        )
+      }
+    >
       <SearchForm action="Search" onSubmit={() => setRun(run + 1)} />
       {hasCriteria ? (
         <Results key={`${run} ${source.url}`} request={source} />

@@ -9,7 +9,7 @@ import { useStore } from "~/state/store";
 import { ROW_PREVIEW_BYTES } from "./payload";
 
 /** The criteria have the same names in the page's URL and in the API. */
-const FIELDS = [
+export const SEARCH_FIELDS = [
   ["text", "Text", "In the payload, key or properties"],
   ["routing_key", "Routing key", "May contain * and #"],
   ["header", "Header", "The name of a header"],
@@ -19,7 +19,9 @@ const FIELDS = [
 /** The search request for the criteria in the URL. */
 export function useSearch({ vhost, name }: ObjectRef) {
   const { query } = useStore(route);
-  const criteria = Object.fromEntries(FIELDS.map(([field]) => [field, query.get(field) ?? ""]));
+  const criteria = Object.fromEntries(
+    SEARCH_FIELDS.map(([field]) => [field, query.get(field) ?? ""]),
+  );
   const source = resource("/api/queues/{vhost}/{name}/messages/search", vhost, name).with({
     ...criteria,
     truncate: ROW_PREVIEW_BYTES,
@@ -30,12 +32,13 @@ export function useSearch({ vhost, name }: ObjectRef) {
 export function SearchForm({ action, onSubmit }: { action: string; onSubmit(): void }) {
   const { query } = useStore(route);
   const form = useSubmit((values) => {
-    navigate(hrefWith(Object.fromEntries(FIELDS.map(([name]) => [name, values.text(name)]))));
+    const criteria = SEARCH_FIELDS.map(([name]) => [name, values.text(name)]);
+    navigate(hrefWith(Object.fromEntries(criteria)));
     onSubmit();
   });
   return (
     <form class="toolbar message-search" onSubmit={form.onSubmit}>
-      {FIELDS.map(([name, label, hint]) => {
+      {SEARCH_FIELDS.map(([name, label, hint]) => {
         const value = query.get(name) ?? "";
         // The key resets the field when the browser's history changes the URL.
         return (

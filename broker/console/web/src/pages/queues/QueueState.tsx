@@ -10,6 +10,8 @@ const LABELS: Record<string, string> = {
   "no-consumers": "no consumers",
   "backlog-growing": "growing",
   "consumer-stuck": "consumer stuck",
+  "consumer-overtaken": "consumer overtaken",
+  "offsets-full": "offsets full",
   "group-blocked": "group blocked",
   "order-not-kept": "order not kept",
   "queue-paused": "paused",
