@@ -150,7 +150,7 @@ fn a_message_of_a_later_format_is_refused() {
     encode_enqueue(&mut out, &[], None, &MessageParts::default());
     assert!(read(&out).is_ok());
     let format = out.len() - crate::message::HEAD_BYTES + 2;
-    out[format] = 2;
+    out[format] = 3;
     assert!(read(&out).is_err());
 }
 
