@@ -144,12 +144,13 @@ pub(super) fn federated_queue_fetches_other_groups_while_one_is_blocked(
     (policy["name"], policy["vhost"], policy["priority"]) = ("jobs".into(), "/".into(), 0.into());
     let definitions = json!({ "policies": [policy] }).to_string();
     site.api.must(204, "POST /api/definitions", &definitions)?;
-    await_problem(&node, "order-not-kept")?;
     site.bind("amq.topic", "jobs", "jobs.*")?;
 
     // The queue has a backlog before it has a consumer, so the link never finds it empty.
     queue.publish(&site, "a1")?;
     queue.publish(&site, "a2")?;
+    // A queue has statistics, and so problems, only after its first use.
+    await_problem(&node, "order-not-kept")?;
     for body in ["a3", "b1", "a4", "b2"] {
         queue.publish(&upstream, body)?;
     }
