@@ -31,10 +31,14 @@ pub(super) struct Handshake {
     pub(super) reads_sub_batches: bool,
 }
 
+pub(super) fn property<'a>(properties: &[(&str, &'a str)], name: &str) -> Option<&'a str> {
+    properties.iter().find(|it| it.0 == name).map(|it| it.1)
+}
+
 /// The protocol does not negotiate compressions. The other known clients lack some of them, or
 /// misread a chunk that has more than one sub-batch.
 fn reads_sub_batches(properties: &[(&str, &str)]) -> bool {
-    let value = |name: &str| properties.iter().find(|it| it.0 == name).map(|it| it.1);
+    let value = |name: &str| property(properties, name);
     matches!(
         (value("product"), value("platform")),
         (Some("RabbitMQ Stream"), Some("Java" | "Golang")) | (Some("warren perf"), _)

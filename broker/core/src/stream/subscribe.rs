@@ -8,7 +8,7 @@ use warren_protocol::Table;
 use warren_protocol::stream::{Code, OffsetSpec};
 
 use super::StreamSession;
-use super::connect::table_of;
+use super::connect::{property, table_of};
 use super::deadlines::Awaited;
 use super::deliver::Reader;
 use super::groups::Lease;
@@ -45,10 +45,6 @@ impl Subscription {
         self.reader
             .info(id, role.map(|it| matches!(it, Role::Active(_))))
     }
-}
-
-fn property<'a>(properties: &[(&str, &'a str)], name: &str) -> Option<&'a str> {
-    properties.iter().find(|it| it.0 == name).map(|it| it.1)
 }
 
 fn filter(properties: &[(&str, &str)]) -> Option<Filter> {
